@@ -26,6 +26,8 @@ type result struct {
 	percent  float64
 	p99, lag time.Duration
 	lost     int
+	// missing counts the events that have not reached a watch.
+	missing int
 }
 
 type recorder struct {
@@ -134,16 +136,18 @@ func (r *recorder) result() result {
 	r.Lock()
 	defer r.Unlock()
 	var lag time.Duration
+	var missing int
 	for revision, written := range r.written {
 		for _, arrived := range r.arrived {
 			at, ok := arrived[revision]
 			if !ok {
 				at = time.Now()
+				missing++
 			}
 			lag = max(lag, at.Sub(written))
 		}
 	}
 	slices.Sort(r.latencies)
 	count := len(r.latencies)
-	return result{100 * float64(r.succeeded) / float64(count), r.latencies[count*99/100], lag, r.lost}
+	return result{100 * float64(r.succeeded) / float64(count), r.latencies[count*99/100], lag, r.lost, missing}
 }

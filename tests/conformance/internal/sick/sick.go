@@ -42,7 +42,7 @@ var faults = []fault{
 }
 
 // Run prints a Markdown row for each cluster, fault and role whose CLUSTER/FAULT/ROLE matches only. A cluster has one
-// letter per member: d for detcd, e for etcd. Only the failed requests and lost leases of detcd clusters fail the run.
+// letter per member: d for detcd, e for etcd. A detcd cluster fails the run if it loses requests, leases or events.
 func Run(ctx context.Context, binaries pair.Binaries, dir, only string, clusters []string) error {
 	selected, err := regexp.Compile(only)
 	if err != nil {
@@ -62,7 +62,7 @@ func Run(ctx context.Context, binaries pair.Binaries, dir, only string, clusters
 					return fmt.Errorf("%s: %w", name, err)
 				}
 				fmt.Printf("| %s | %s | %s | %.1f %% | %d ms | %d ms | %d |\n", kinds, f.name, role, r.percent, r.p99/ms, r.lag/ms, r.lost)
-				if !strings.Contains(kinds, "e") && (r.percent < 99.9 || r.lost > 0) {
+				if !strings.Contains(kinds, "e") && (r.percent < 99.9 || r.lost > 0 || r.missing > 0) {
 					err = fmt.Errorf("%s showed at the clients", name)
 				}
 				errs = append(errs, err)
