@@ -116,12 +116,25 @@ impl<B: Backend, D: Disk> Jobs<'_, B, D> {
         let last = catalog.resume_point(self.store.swept()).filter(|_| catalog.plan(Target::Latest).is_ok());
         if last.is_none_or(|last| last.index < self.store.applied().index.0)
             && let Completion::Uploaded(segment, _) = self.upload(last.map(|last| last.revision), nonce).await?
-            && segment.index < self.store.applied().index.0
-            && self.store.has_uncommitted_changes()
+            && self.lacks_last_commit(segment.index)
         {
             return Err(BackupError::Uncommitted(segment.revision));
         }
         Ok(Rest::Stored)
+    }
+
+    /// Whether the driver has stopped without committing all that it applied after `index`.
+    fn lacks_last_commit(&self, index: u64) -> bool {
+        self.driver.is_closed() && index < self.store.applied().index.0 && self.store.has_uncommitted_changes()
+    }
+
+    /// The time of a view that was frozen at `now`. Without the last commit, it may have been outdated long before.
+    fn view_millis(&self, index: u64, revision: i64, now: u64) -> Result<u64, BackupError> {
+        if !self.lacks_last_commit(index) || revision == self.store.current() {
+            return Ok(now);
+        }
+        let later = lock(&self.survey.times).between(revision + 1, i64::MAX);
+        later.first().map(|sample| sample.millis.min(now)).ok_or(BackupError::Uncommitted(revision))
     }
 
     /// Compares the store with another leader's last upload.
@@ -262,7 +275,7 @@ impl<B: Backend, D: Disk> Jobs<'_, B, D> {
         let segment = Segment {
             index,
             kind,
-            millis: time.millis,
+            millis: self.view_millis(index, revision, time.millis)?,
             after: after.unwrap_or(0),
             revision,
             fingerprint,

@@ -1,7 +1,10 @@
 //! Tests members whose fsyncs are slow or hang. `make sick-drill` measures what etcd's client sees.
 
+use std::path::Path;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
+use detcd_core::backup::segment::Segment;
 use detcd_proto::etcdserverpb as pb;
 use nix::sys::signal::Signal;
 use tonic::Request;
@@ -129,13 +132,34 @@ async fn last_backup_does_not_claim_a_revision_that_the_store_could_not_commit()
         start_with(&[&format!("--backup-url={}", archive.path().display()), "--backup-interval=1h"]).await;
     let (leader, sick) = (cluster.leader().await, cluster.follower().await);
     cluster.nodes[leader].test_dir.wait_for_metric("\netcd_backup_revision 1\n").await;
+    // The first changes are uploaded at once, and the next after the interval.
+    cluster.nodes[sick].put("a", "0").await;
+    let started = Instant::now();
+    while uploaded_changes(archive.path()).is_empty() {
+        assert!(started.elapsed() < Duration::from_secs(30), "no changes were uploaded");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    cluster.nodes[sick].put("a", "0").await;
+    // This returns after a commit.
+    cluster.nodes[sick].kv().compact(pb::CompactionRequest { revision: 1, physical: true }).await.unwrap();
     delay(&cluster.nodes[sick], HANG_MILLIS, 0);
     cluster.nodes[sick].put("a", "1").await;
+    // The follower learns the time of that revision from the leader.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    let outdated_millis = detcd_io::clock::wall_millis();
     for other in (0..3).filter(|other| *other != sick) {
         cluster.nodes[other].process = None;
     }
     cluster.nodes[sick].signal(Signal::SIGTERM);
     let test_dir = &cluster.nodes[sick].test_dir;
     test_dir.wait_for_log("the last changes before shutdown").await;
-    assert!(test_dir.log().contains("committed only up to revision 1"), "{}", test_dir.log());
+    assert!(test_dir.log().contains("committed only up to revision 3"), "{}", test_dir.log());
+    let segments = uploaded_changes(archive.path());
+    assert!(segments.iter().all(|segment| segment.millis <= outdated_millis), "{segments:?}");
+}
+
+fn uploaded_changes(archive: &Path) -> Vec<Segment> {
+    let timelines = archive.read_dir().unwrap().flatten();
+    let objects = timelines.flat_map(|timeline| timeline.path().join("changes").read_dir()).flatten().flatten();
+    objects.filter_map(|object| Some(Segment::parse(&format!("changes/{}", object.file_name().display()))?.0)).collect()
 }
