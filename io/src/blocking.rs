@@ -5,20 +5,33 @@
 //!
 //! The task that a worker has woken last waits in its LIFO slot, from which no other worker can steal. If that may be
 //! the driver or a connection, a read first displaces it.
+//!
+//! The requests of a connection share one task, so they read through [`offload`].
 
-use std::cell::{Cell, OnceCell};
-use std::sync::Arc;
+use std::cell::{Cell, OnceCell, RefCell};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
+
+use tokio::sync::oneshot;
 
 /// Reads on extra threads, beyond which client requests wait without a thread.
 const DETACHED_MAX: usize = 32;
 /// Waiting for the end of another read is cheaper than waking a thread, up to about this many attempts.
 const SPINS_MAX: usize = 1_000;
+/// Results are charged to the memory budget only once their batch has ended.
+const BATCH_JOBS_MAX: usize = 16;
 const CAPACITY_POLL: Duration = Duration::from_millis(10);
 
+/// Reads, and returns the step that delivers its result.
+type Job = Box<dyn FnOnce() -> Box<dyn FnOnce()> + Send>;
+/// `None` once its task has started.
+type Batch = Mutex<Option<Vec<Job>>>;
+
 thread_local! {
+    static OPEN_BATCH: RefCell<Weak<Batch>> = const { RefCell::new(Weak::new()) };
     static READERS: OnceCell<Arc<Readers>> = const { OnceCell::new() };
     static HOLDS_URGENT_TASK: Cell<bool> = const { Cell::new(false) };
 }
@@ -31,6 +44,8 @@ pub fn on_urgent_task_woken() {
 /// Called when such a task is polled. A worker empties its LIFO slot before it runs any other task.
 pub fn on_urgent_task_polled() {
     HOLDS_URGENT_TASK.set(false);
+    // A batch waits for its slowest read, so connections do not share one.
+    OPEN_BATCH.take();
 }
 
 /// The reads in progress on one runtime.
@@ -87,6 +102,45 @@ pub(crate) fn read<T>(work: impl FnOnce() -> T) -> T {
         None => work(),
     });
     result.expect("the simulator registers no threads")
+}
+
+/// Runs the reads of `work` in another task. A page fault then stops no other stream of the caller's connection.
+pub fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> impl Future<Output = T> {
+    let (sender, receiver) = oneshot::channel();
+    submit(Box::new(move || {
+        let result = catch_unwind(AssertUnwindSafe(work));
+        Box::new(move || drop(sender.send(result)))
+    }));
+    async {
+        match receiver.await {
+            Ok(result) => result.unwrap_or_else(|payload| resume_unwind(payload)),
+            // The runtime is shutting down, and cancels the caller too.
+            Err(_) => std::future::pending().await,
+        }
+    }
+}
+
+/// The jobs of one poll share a task, which runs next on the same worker. Their responses then still share one write.
+fn submit(job: Job) {
+    if READERS.with(|readers| readers.get().is_none()) {
+        return job()();
+    }
+    if let Some(batch) = OPEN_BATCH.with_borrow(Weak::upgrade)
+        && let Some(jobs) = batch.lock().expect("lock poisoned").as_mut()
+        && jobs.len() < BATCH_JOBS_MAX
+    {
+        return jobs.push(job);
+    }
+    let batch = Arc::new(Mutex::new(Some(vec![job])));
+    OPEN_BATCH.set(Arc::downgrade(&batch));
+    drop(tokio::spawn(async move {
+        HOLDS_URGENT_TASK.set(false);
+        let jobs = batch.lock().expect("lock poisoned").take();
+        let deliveries: Vec<_> = jobs.into_iter().flatten().map(|job| job()).collect();
+        for deliver in deliveries {
+            deliver();
+        }
+    }));
 }
 
 /// Precedes the reads of a client request, and so bounds the number of threads.

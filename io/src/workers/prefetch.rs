@@ -65,10 +65,7 @@ impl<B: Backend> Prefetcher<B> {
     /// Returns whether the command finished within `steps`. Apply meets any error again, and reports it.
     fn load(&self, entry: &Entry, steps: usize) -> bool {
         use Command::{DeleteRange, LeaseRevoke, Put, Range, Txn};
-        let request = match (entry.kind, decode(entry.payload.clone())) {
-            (EntryKind::Normal, Ok(request)) => request,
-            _ => return true,
-        };
+        let (EntryKind::Normal, Ok(request)) = (entry.kind, decode(entry.payload.clone())) else { return true };
         if !matches!(request.command, Range(_) | Put(_) | DeleteRange(_) | Txn(_) | LeaseRevoke(_)) {
             return true;
         }

@@ -43,7 +43,7 @@ fn revision_header(revision: i64) -> Option<pb::ResponseHeader> {
 /// Builds the response to one request, and holds its memory charge until dropped.
 pub struct ReplyBuilder<'a, B> {
     member: &'a ServerContext<B>,
-    view: ReadView<B>,
+    view: Arc<ReadView<B>>,
     permit: ReplyPermit<'a>,
     /// The revision of the write being responded to; `None` for a read.
     applied_revision: Option<i64>,
@@ -59,7 +59,7 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
     /// [`Self::respond`].
     #[must_use]
     pub fn new(member: &'a ServerContext<B>, chunks: Option<AcceptsChunks>) -> Self {
-        let (view, permit) = (member.store().view(), member.reply_budget().permit());
+        let (view, permit) = (Arc::new(member.store().view()), member.reply_budget().permit());
         Self {
             member,
             view,
@@ -100,7 +100,7 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
     }
 
     #[must_use]
-    pub const fn view(&self) -> &ReadView<B> {
+    pub fn view(&self) -> &ReadView<B> {
         &self.view
     }
 
@@ -109,7 +109,10 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
         add(&self.member.store().stats().ranges, 1);
         let base_bytes = self.held_bytes;
         loop {
-            let progress = read.advance(&self.view, limits::READ_KEYS_PER_STEP);
+            let view = Arc::clone(&self.view);
+            let progress;
+            (progress, read) =
+                blocking::offload(move || (read.advance(&*view, limits::READ_KEYS_PER_STEP), read)).await;
             self.charge_to(base_bytes + read.memory_bytes()).await?;
             match progress.map_err(|fault| self.member.fail(fault))? {
                 Progress::Done(mut reply) => {
@@ -170,9 +173,21 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
         Ok(pb::PutResponse { header: revision_header(reply.revision), prev_kv })
     }
 
-    /// Reads the row that a command replaced. It is missing only if a compaction timed out waiting for this response.
-    fn previous_row(&self, revision: Revision, replaced_at: i64) -> Result<KeyValue, Status> {
-        self.view.row(revision).map_err(|fault| {
+    /// Reads one batch from the start of `rows`. A row is missing only if a compaction timed out waiting for this
+    /// response.
+    async fn previous_rows(&self, rows: &[Revision], replaced_at: i64) -> Result<Vec<KeyValue>, Status> {
+        blocking::wait_for_capacity().await;
+        let (view, rows) = (Arc::clone(&self.view), rows[..rows.len().min(STEP_BYTES / ROW_COST_BYTES)].to_vec());
+        let read = move || {
+            let (mut kvs, mut bytes) = (Vec::new(), 0);
+            while let Some(&revision) = rows.get(kvs.len()).filter(|_| bytes < STEP_BYTES) {
+                let kv = view.row(revision).map_err(|fault| (revision, fault))?;
+                bytes += kv.key.len() + kv.value.len();
+                kvs.push(kv);
+            }
+            Ok(kvs)
+        };
+        blocking::offload(read).await.map_err(|(revision, fault)| {
             // An earlier compaction kept the row, so the store has lost it.
             let compacted = self.view.physically_compacted();
             let is_swept = replaced_at <= compacted && revision <= Revision::end_of(compacted);
@@ -184,20 +199,21 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
     async fn previous_kvs(
         &mut self,
         kind: ListKind,
-        rows: &[Revision],
+        mut rows: &[Revision],
         replaced_at: i64,
     ) -> Result<Vec<mvccpb::KeyValue>, Status> {
         let mut kvs = Vec::new();
-        for row in rows {
-            blocking::wait_for_capacity().await;
-            let kv = self.previous_row(*row, replaced_at)?;
-            let bytes = kv.key.len() + kv.value.len();
-            self.charge_to(self.held_bytes + bytes + RESULT_OVERHEAD_BYTES).await?;
-            kvs.push(kv);
-            if STEP_BYTES <= self.bytes_since_yield + bytes + ROW_COST_BYTES {
+        while !rows.is_empty() {
+            let batch = self.previous_rows(rows, replaced_at).await?;
+            rows = &rows[batch.len()..];
+            let bytes: usize = batch.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+            let cost = bytes + batch.len() * ROW_COST_BYTES;
+            self.charge_to(self.held_bytes + bytes + batch.len() * RESULT_OVERHEAD_BYTES).await?;
+            kvs.extend(batch);
+            if STEP_BYTES <= self.bytes_since_yield + cost {
                 self.encode_if_large(kind, || std::mem::take(&mut kvs));
             }
-            self.maybe_yield(bytes + ROW_COST_BYTES).await;
+            self.maybe_yield(cost).await;
         }
         self.encode_if_large(kind, || std::mem::take(&mut kvs));
         self.lists.end_list();

@@ -36,7 +36,7 @@ pub fn spawn<F: Future<Output: Send> + Send + 'static>(future: F) -> JoinHandle<
 
 /// Waits for a task that is never aborted by itself. If it panics or is cancelled, the whole member is stopping, and
 /// the caller is cancelled too.
-pub async fn join<T>(task: JoinHandle<T>) -> T {
+pub(crate) async fn join<T>(task: JoinHandle<T>) -> T {
     if let Ok(output) = task.await {
         return output;
     }

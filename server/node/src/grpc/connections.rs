@@ -27,7 +27,6 @@ use tokio::sync::watch;
 use tower_service::Service as _;
 
 use crate::grpc::authority::AnyAuthority;
-use crate::grpc::isolation::{Isolation, isolate};
 use crate::grpc::request_reader::STREAM_WINDOW_BYTES;
 use crate::grpc::services::{GrpcServices, is_grpc};
 use crate::transport::connection_limit::{ConnectionSlot, Listener};
@@ -209,7 +208,6 @@ async fn serve_connection(
     let (request_takeover, stream_counter) = (takeover.clone(), output.clone());
     let header_meter = Arc::<HeadMeter>::default();
     let input = MeteredHeads::new(output.clone(), Arc::clone(&header_meter), handlers.memory.clone(), buffers);
-    let isolation = Isolation::default();
     let service = service_fn(move |request: Request<Incoming>| {
         let is_http1 = request.version() < Version::HTTP_2;
         let mut request = request.map(|body| if is_http1 { header_meter.on_request(body) } else { Body::new(body) });
@@ -228,8 +226,7 @@ async fn serve_connection(
         if let Some(certificate) = &certificate {
             request.extensions_mut().insert(certificate.clone());
         }
-        let (is_isolated, handler) = (isolation.on_request(request.uri().path()), handlers.call(request));
-        if is_isolated { Either::Left(isolate(handler)) } else { Either::Right(handler) }
+        handlers.call(request)
     });
     let connection = pin!(
         builder.serve_connection(TokioIo::new(tokio::io::join(AnyAuthority::new(input), output.clone())), service)

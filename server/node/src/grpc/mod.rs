@@ -6,7 +6,6 @@ pub(crate) mod compression;
 pub(crate) mod connections;
 pub(crate) mod deadline;
 mod encoded_path;
-mod isolation;
 pub(crate) mod request_reader;
 pub(crate) mod services;
 mod shortcut;

@@ -2,6 +2,8 @@
 //!
 //! Invariant: an unauthorized request never consumes a tenant's quota, and only administrators change quotas.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,6 +13,7 @@ use detcd_core::command::Command;
 use detcd_core::mvcc::{ReadPoint, View as _};
 use detcd_core::quota::demand::{Lookup, Operation};
 use detcd_core::quota::tenant::{Demand, Exceeded, Resource, TENANTS_MAX, Usage};
+use detcd_io::blocking;
 use detcd_io::clock::Instant;
 use detcd_io::codec::quota;
 use detcd_io::fault::Fault;
@@ -75,7 +78,11 @@ impl<'a, B: Backend> PrefixQuotas<'a, B> {
         }
         loop {
             let invalid = |cause| Status::invalid_argument(format!("detcd: invalid quota: {cause}"));
-            let demand = request.demand(self).map_err(invalid)?;
+            let mut lookup = StoreLookup { member: self.member, usages: RefCell::default() };
+            let mut demand = request.demand(&lookup).map_err(invalid)?;
+            if lookup.load().await {
+                demand = request.demand(&lookup).map_err(invalid)?;
+            }
             if demand.is_empty() {
                 return Ok(None);
             }
@@ -138,16 +145,40 @@ impl<'a, B: Backend> PrefixQuotas<'a, B> {
     }
 }
 
-impl<B: Backend> Lookup for PrefixQuotas<'_, B> {
+/// Reading a row may block, so a first pass only collects the keys.
+struct StoreLookup<'a, B> {
+    member: &'a ServerContext<B>,
+    usages: RefCell<BTreeMap<Vec<u8>, Option<Usage>>>,
+}
+
+impl<B: Backend> StoreLookup<'_, B> {
+    /// Returns whether there were keys. An unreadable row is treated as absent. If it is corrupt, apply hits it too.
+    async fn load(&mut self) -> bool {
+        let mut usages = self.usages.take();
+        if usages.is_empty() {
+            return false;
+        }
+        blocking::wait_for_capacity().await;
+        let view = self.member.store().view();
+        let read = move || {
+            for (key, usage) in &mut usages {
+                let row = view.key_at(key, ReadPoint::now(&view).at).and_then(|found| view.row(found.modified).ok());
+                *usage = row.map(|row| Usage::of(&row.key, &row.value));
+            }
+            usages
+        };
+        self.usages = blocking::offload(read).await.into();
+        true
+    }
+}
+
+impl<B: Backend> Lookup for StoreLookup<'_, B> {
     fn tenants_of(&self, key: &[u8]) -> Vec<Bytes> {
         self.member.store().tenants().prefixes_of(key).cloned().collect()
     }
 
-    /// An unreadable row is treated as absent. If the cause is corruption, apply hits it too.
     fn usage_of(&self, key: &[u8]) -> Option<Usage> {
-        let view = self.member.store().view();
-        let row = view.row(view.key_at(key, ReadPoint::now(&view).at)?.modified).ok()?;
-        Some(Usage::of(&row.key, &row.value))
+        *self.usages.borrow_mut().entry(key.to_vec()).or_default()
     }
 
     fn check_quota(&self, prefix: &[u8], value: &[u8]) -> Result<(), String> {

@@ -131,10 +131,12 @@ impl<B: Backend> KvService<B> {
         let permit = Authorizer::new(&self.member).permit(caller, Action::ReadTxn(&request)).await?;
         caller.enter(Phase::Store);
         blocking::wait_for_capacity().await;
-        let view = self.member.store().view();
+        let mut view = self.member.store().view();
         let mut run = ApplyRun::begin_read(request);
         loop {
-            let step = run.advance(&view, limits::READ_KEYS_PER_STEP);
+            let step;
+            (step, run, view) =
+                blocking::offload(move || (run.advance(&view, limits::READ_KEYS_PER_STEP), run, view)).await;
             match step.map_err(|fault| self.member.fail(fault))? {
                 Step::More => coop::yield_now().await,
                 Step::Done(outcome) => {

@@ -76,8 +76,6 @@ async fn cold_reads_of_clients_and_of_apply_block_no_commit_renewal_or_probe() {
     kv.compact(pb::CompactionRequest { revision: 2, physical: true }).await.unwrap();
     let mut leases = pb::lease_client::LeaseClient::new(channel);
     leases.lease_grant(pb::LeaseGrantRequest { id: 7, ttl: 600 }).await.unwrap();
-    let (renewals, requests) = mpsc::channel(1);
-    let mut renewed = leases.lease_keep_alive(ReceiverStream::new(requests)).await.unwrap().into_inner();
     let metrics = test_dir.get(test_dir.client_port, "/metrics");
     let committed = metrics.lines().find_map(|line| line.strip_prefix("etcd_server_proposals_committed_total "));
     let committed: u64 = committed.unwrap().parse().unwrap();
@@ -96,6 +94,8 @@ async fn cold_reads_of_clients_and_of_apply_block_no_commit_renewal_or_probe() {
         swaps.push(tokio::spawn(async move { kv.txn(increment(number)).await }));
         test_dir.wait_for_metric(&format!("\netcd_server_proposals_committed_total {}\n", committed + number)).await;
     }
+    let (renewals, requests) = mpsc::channel(1);
+    let mut renewed = leases.lease_keep_alive(ReceiverStream::new(requests)).await.unwrap().into_inner();
     renewals.send(pb::LeaseKeepAliveRequest { id: 7 }).await.unwrap();
     let renewal = tokio::time::timeout(Duration::from_secs(30), renewed.message()).await.expect("the renewal hangs");
     assert_eq!(renewal.unwrap().unwrap().ttl, 600);
