@@ -70,7 +70,7 @@ KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2
   build-failpoints failpoints-test robustness \
   conformance-test upstream-tests clients corpus crash-test store-damage crash-images full-disk-test memory-drill upgrade-drill \
   backup-drill lease-drill sick-drill proxy-drill alert-test alert-drill deploy-test install-test bench bench-kubernetes bench-smoke bench-startup same-answers second-opinion-mutants \
-  second-opinion kills full-disks model-larger start-times explore programs bench-raft
+  second-opinion kills full-disks model-larger start-times explore programs bench-raft bench-sick
 .PHONY: release release-test release-check deny portable-test test-quick check-extras mutants-scripted memory-limit-test
 
 help:
@@ -282,6 +282,12 @@ bench: build ## Compare with ETCD (ROUNDS, ROWS, DATASET); updates docs/performa
 	mkdir -p $(dir $(BENCH_REPORT))
 	$(RELEASE)/detcd-bench --detcd $(RELEASE)/detcd --floor $(RELEASE)/detcd-floor $(if $(ETCD),--etcd $(ETCD)) --rounds $(ROUNDS) $(if $(ROWS),--rows '$(ROWS)') $(if $(DATASET),--dataset $(DATASET)) --out $(BENCH_REPORT)
 	$(if $(OUT),,./bench/figures.sh $(BENCH_REPORT) docs/performance.md "$(COMMIT)$(if $(IS_GUIDED), guided)")
+	$(if $(OUT)$(ROWS),,$(if $(and $(ETCD),$(shell command -v go)),$(MAKE) --no-print-directory -o build bench-sick))
+
+bench-sick: build ## Run sick-drill, and update its figures in docs/performance.md (needs Go)
+	mkdir -p target
+	cd tests/conformance && go run ./cmd/drill sick -detcd $(RELEASE)/detcd >../../target/sick.md
+	./bench/sick-figures.sh target/sick.md docs/performance.md "$(COMMIT)"
 
 bench-kubernetes: build ## Imitate Kubernetes (ETCD, NODES: 5000 or 100000, ROWS, OUT, ARGS: see detcd-bench --help)
 	$(RELEASE)/detcd-bench --detcd $(RELEASE)/detcd $(if $(ETCD),--etcd $(ETCD)) --rows '$(or $(ROWS),kubernetes load)' $(if $(NODES),--profile $(NODES)) $(if $(OUT),--out $(OUT)) $(ARGS)

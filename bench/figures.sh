@@ -19,29 +19,14 @@ cell='function cell(n,  text) { text = $(n + 1); gsub(/^ +| +$/, "", text); if (
 
 # Draws one column of the request table as bars: chart COLUMN TITLE
 chart() {
-  awk -F '|' -v column="$1" -v title="$2" "$cell"'
+  awk -F '|' -v column="$1" "$cell"'
     section == "Figures" && (cell(3) == "detcd" || cell(3) == "etcd") {
       name = cell(1) ", " cell(2) (cell(2) == 1 ? " client" : " clients")
       if (name != names[count]) names[++count] = name
       value[name, cell(3)] = cell(column)
-      if (cell(column) + 0 > largest) largest = cell(column) + 0
     }
-    function bar(name, server, y, colour,  width) {
-      width = 330 * value[name, server] / largest
-      printf "<rect x=\"250\" y=\"%d\" width=\"%.1f\" height=\"14\" fill=\"%s\"/>", y, width, colour
-      printf "<text x=\"%.1f\" y=\"%d\">%s %s</text>\n", 256 + width, y + 11, value[name, server], server
-    }
-    END {
-      printf "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"680\" height=\"%d\" font-family=\"sans-serif\" font-size=\"12\">\n", 44 + 38 * count
-      print "<rect width=\"100%\" height=\"100%\" fill=\"white\"/>"
-      printf "<text x=\"10\" y=\"22\" font-size=\"14\" font-weight=\"bold\">%s</text>\n", title
-      for (row = 1; row <= count; row++) {
-        printf "<text x=\"242\" y=\"%d\" text-anchor=\"end\">%s</text>\n", 38 * row + 19, names[row]
-        bar(names[row], "detcd", 38 * row, "#1f6feb")
-        bar(names[row], "etcd", 38 * row + 15, "#a0a7b0")
-      }
-      print "</svg>"
-    }' "$report"
+    END { for (row = 1; row <= count; row++) print names[row] "|" value[names[row], "detcd"] "|" value[names[row], "etcd"] }
+    ' "$report" | awk -v title="$2" -f "$(dirname "$0")/chart.awk"
 }
 
 figures() {
