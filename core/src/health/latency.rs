@@ -4,6 +4,8 @@ use core::time::Duration;
 
 /// Older measurements do not make an idle member sick.
 const VALIDITY: Duration = Duration::from_secs(30);
+/// A slow operation counts for as long again, up to this. When all disks recover, the peers' are still in progress.
+const PEAK_HOLD_MAX: Duration = Duration::from_secs(5);
 
 /// A member compares its own `sustained` with its peers' `worst`, so that noise favours leaving things as they are.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -12,7 +14,7 @@ pub struct Latency {
     pub running: Duration,
     /// What two operations in a row have taken at least.
     pub sustained: Duration,
-    /// The longest of the last three.
+    /// The longest of the last three, or a recent one that was longer.
     pub worst: Duration,
 }
 
@@ -22,6 +24,8 @@ pub struct Stopwatch {
     finished: Duration,
     last: Duration,
     previous: Duration,
+    peak: Duration,
+    peak_until: Duration,
 }
 
 impl Stopwatch {
@@ -30,9 +34,13 @@ impl Stopwatch {
         self.started.get_or_insert(now);
     }
 
-    pub const fn finish(&mut self, now: Duration) {
+    pub fn finish(&mut self, now: Duration) {
         if let Some(started) = self.started.take() {
             (self.previous, self.last, self.finished) = (self.last, now.saturating_sub(started), now);
+            let until = now + self.last.min(PEAK_HOLD_MAX);
+            if self.peak_until < until {
+                (self.peak, self.peak_until) = (self.last, until);
+            }
         }
     }
 
@@ -40,10 +48,26 @@ impl Stopwatch {
     pub fn read(&self, now: Duration) -> Latency {
         let running = now.saturating_sub(self.started.unwrap_or(now));
         let previous = if now < self.finished + VALIDITY { self.previous } else { Duration::ZERO };
+        let peak = if now < self.peak_until { self.peak } else { Duration::ZERO };
         Latency {
             running,
             sustained: self.last.min(previous.max(running)),
-            worst: running.max(self.last).max(self.previous),
+            worst: running.max(self.last).max(self.previous).max(peak),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn member_that_has_just_recovered_does_not_yet_outpace_its_peers() {
+        let (mut stopwatch, ms) = (Stopwatch::default(), Duration::from_millis);
+        for (start, end) in [(0, 2_500), (2_600, 2_601), (2_700, 2_701), (2_800, 2_801)] {
+            stopwatch.start(ms(start));
+            stopwatch.finish(ms(end));
+        }
+        assert_eq!([4_999, 5_000].map(|now| stopwatch.read(ms(now)).worst), [ms(2_500), ms(1)]);
     }
 }

@@ -12,6 +12,11 @@ fn sick_minority_does_not_show_at_the_clients() {
     assert_eq!(failures.inspect(|(seed, violation)| println!("seed {seed}: {violation}")).count(), 0);
 }
 
+#[test]
+fn last_of_all_slow_disks_to_recover_keeps_its_clients() {
+    run_scenario(602, None, TraceOutput::Discard).unwrap();
+}
+
 #[cfg(mutants)]
 #[test]
 fn each_broken_availability_rule_is_detected() {
