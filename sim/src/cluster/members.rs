@@ -61,6 +61,14 @@ pub(crate) struct Cluster {
     is_settled: Arc<AtomicBool>,
 }
 
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            self.net.release_members();
+        }
+    }
+}
+
 impl Cluster {
     /// Creates the members without starting them.
     pub(crate) fn new(options: &Options, mutant: Option<Mutant>, trace: &Trace, recorder: &Recorder) -> Self {

@@ -285,6 +285,12 @@ impl Net {
         *socket = Socket { id: socket.id, closed_port, ..Socket::default() };
     }
 
+    /// Ends the run. The members hold the network and it holds them, so they and their disks would leak.
+    pub(crate) fn release_members(&self) {
+        let sockets: Vec<_> = self.lock().sockets.iter_mut().map(std::mem::take).collect();
+        drop(sockets);
+    }
+
     /// Stops delivery to the member at `slot`.
     pub fn pause(&self, slot: usize) {
         self.lock().sockets[slot].is_paused = true;
