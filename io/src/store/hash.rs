@@ -102,7 +102,7 @@ impl<B: Backend> HashKeys<B> {
         Self { view, start, rule: None, sum, after: None, overlay: Vec::new(), kept: KeptRows::default(), rows_read: 0 }
     }
 
-    /// The rows read from the backend so far.
+    /// The rows read so far.
     pub(crate) const fn rows_read(&self) -> usize {
         self.rows_read
     }
@@ -191,6 +191,7 @@ impl<B: Backend> HashKeys<B> {
             if last_hashed.is_some_and(|last_hashed| row.revision <= last_hashed) {
                 continue;
             }
+            self.rows_read += 1;
             value.clear();
             row.encode_value(&mut value);
             let key = row.key();

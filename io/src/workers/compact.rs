@@ -241,11 +241,17 @@ impl<B: Backend> Compactor<B> {
         let mut hasher = HashKeys::of_compaction(&self.store, revision, previous)?;
         loop {
             let batch = hasher.rows_read() / self.pace.rows;
-            match hasher.advance(self.pace.rows)? {
+            let progress = hasher.advance(self.pace.rows)?;
+            // The last step hashes all uncommitted rows, which may be several batches.
+            let batches = hasher.rows_read() / self.pace.rows - batch;
+            if 0 < batches {
+                tokio::time::sleep(self.pace.pause.saturating_mul(batches as u32)).await;
+            }
+            match progress {
                 HashProgress::Done(hash) => return Ok(hash),
                 HashProgress::Compacted => unreachable!("only the compactor sweeps"),
-                HashProgress::More if hasher.rows_read() / self.pace.rows == batch => coop::yield_now().await,
-                HashProgress::More => tokio::time::sleep(self.pace.pause).await,
+                HashProgress::More if batches == 0 => coop::yield_now().await,
+                HashProgress::More => {}
             }
         }
     }
