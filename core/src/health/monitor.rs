@@ -115,6 +115,7 @@ pub struct Monitor {
     peers: BTreeMap<MemberId, Peer>,
     probed_at: Option<Duration>,
     applied: Stall,
+    received: Stall,
     is_behind_peers: Streak,
     /// Until when the last verdict on the WAL or the store holds.
     slow_until: Duration,
@@ -247,7 +248,12 @@ impl Monitor {
         let is_behind = if is_catching_up { 3 * election } else { election } <= probe && diagnosis.others_serve();
         // The second tick rules out that the peer merely learned of a new leader first.
         let is_behind = !self.is_behind_peers.update(is_behind, now).is_zero();
-        let other_cause = if is_catching_up || vitals.apply == Apply::Installing { Cause::Lag } else { Cause::Link };
+        // A commit index fits into a small packet, so applying old entries proves nothing about the link.
+        let awaits_entries =
+            vitals.apply == Apply::Behind && vitals.applied == vitals.commit && !vitals.is_transmitting;
+        let is_starved = election <= self.received.update(vitals.last, true, now) && awaits_entries;
+        let other_cause =
+            if is_catching_up && !is_starved || vitals.apply == Apply::Installing { Cause::Lag } else { Cause::Link };
         assessment.cause =
             symptoms.cause().filter(|_| now < self.slow_until).or_else(|| is_behind.then_some(other_cause));
         assessment.service = match is_behind {

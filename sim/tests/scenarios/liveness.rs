@@ -17,6 +17,11 @@ fn last_of_all_slow_disks_to_recover_keeps_its_clients() {
     run_scenario(602, None, TraceOutput::Discard).unwrap();
 }
 
+#[test]
+fn commit_index_that_passes_a_narrow_link_does_not_change_the_cause_to_lag() {
+    run_scenario(2589, None, TraceOutput::Discard).unwrap();
+}
+
 #[cfg(mutants)]
 #[test]
 fn each_broken_availability_rule_is_detected() {
