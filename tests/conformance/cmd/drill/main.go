@@ -30,6 +30,7 @@ var drills = map[string]drill{
 	"backup":     backupDrill,
 	"leases":     leaseDrill,
 	"memory":     memoryDrill,
+	"overload":   overloadDrill,
 	"proxy":      proxyDrill,
 	"sick":       sickMemberDrill,
 	"upstream":   upstreamDrill,
@@ -38,7 +39,7 @@ var drills = map[string]drill{
 
 func main() {
 	if len(os.Args) < 2 || drills[os.Args[1]] == nil {
-		fmt.Fprintln(os.Stderr, "usage: drill upgrade|alerts|backup|leases|memory|proxy|sick|upstream|robustness -detcd PATH [-only NAME] [-keep]")
+		fmt.Fprintln(os.Stderr, "usage: drill upgrade|alerts|backup|leases|memory|overload|proxy|sick|upstream|robustness -detcd PATH [-only NAME] [-keep]")
 		os.Exit(2)
 	}
 	if err := run(os.Args[1], os.Args[2:]); err != nil {
