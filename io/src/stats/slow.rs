@@ -1,5 +1,6 @@
 //! Counts slow applies and reads, and logs a summary of each request.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use detcd_core::apply::{Outcome, Write};
 
 use super::add;
 use super::ops::{self, Op};
+use crate::clock::Instant;
 
 /// The most bytes of client data that are logged.
 const EXCERPT_BYTES: usize = 128;
@@ -17,12 +19,13 @@ const EXCERPT_BYTES: usize = 128;
 pub struct SlowApplies {
     pub count: AtomicU64,
     threshold_nanos: AtomicU64,
+    lines: LineLimit,
 }
 
 impl Default for SlowApplies {
     /// Uses etcd's default threshold of 100 ms.
     fn default() -> Self {
-        Self { count: AtomicU64::new(0), threshold_nanos: AtomicU64::new(100_000_000) }
+        Self { lines: LineLimit::default(), count: AtomicU64::new(0), threshold_nanos: AtomicU64::new(100_000_000) }
     }
 }
 
@@ -37,9 +40,29 @@ impl SlowApplies {
         let threshold = Duration::from_nanos(self.threshold_nanos.load(Ordering::Relaxed));
         if took > threshold {
             add(&self.count, 1);
+            if !self.lines.admit() {
+                return;
+            }
             let request = request();
             tracing::warn!(?took, "expected-duration" = ?threshold, request, "apply request took too long");
         }
+    }
+}
+
+/// Under overload every request is slow, and its log line would cost as much as serving it.
+#[derive(Debug, Default)]
+pub struct LineLimit(Mutex<Option<(Instant, u32)>>);
+
+impl LineLimit {
+    /// etcd starts to sample its log at the same rate.
+    const PER_SECOND: u32 = 100;
+
+    pub fn admit(&self) -> bool {
+        let mut period = self.0.lock().expect("lock poisoned");
+        period.take_if(|(started, _)| Duration::from_secs(1) <= started.elapsed());
+        let (_, lines) = period.get_or_insert_with(|| (Instant::now(), 0));
+        *lines += 1;
+        *lines <= Self::PER_SECOND
     }
 }
 

@@ -16,6 +16,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, Request, Response, Version};
 use detcd_io::clock::Instant;
 use detcd_io::stats::Histogram;
+use detcd_io::stats::slow::LineLimit;
 use detcd_services::request::header;
 use detcd_services::request::timeline::Timeline;
 
@@ -170,6 +171,7 @@ pub(crate) struct Rpcs {
     sent_bytes: AtomicU64,
     /// A unary request that takes longer is logged.
     slow_threshold: Duration,
+    slow_lines: LineLimit,
     pub(crate) slowest: Slowest,
     pub(super) tracer: Option<Arc<Tracer>>,
 }
@@ -208,6 +210,7 @@ impl Rpcs {
             received_bytes: AtomicU64::new(0),
             sent_bytes: AtomicU64::new(0),
             slow_threshold,
+            slow_lines: LineLimit::default(),
             slowest: Slowest::new(),
             tracer: None,
         }
@@ -358,7 +361,7 @@ impl Call {
             let timeline = self.timeline.clone();
             self.rpcs.slowest.offer(SlowRequest { path, result: CODES[code], duration, ended, timeline });
         }
-        if duration > self.rpcs.slow_threshold {
+        if duration > self.rpcs.slow_threshold && self.rpcs.slow_lines.admit() {
             let (phases, hint) = self.timeline.explain(self.started + duration);
             let remote = self.timeline.client().map(|address| address.to_string());
             // The message and field names are etcd's.
