@@ -18,6 +18,7 @@
 //! - `membership`: members, which changes to them are safe, and automatic membership
 //! - `backup`: continuous backup
 //! - `health`: which members are sick, and what they do about it
+//! - `overload`: which requests wait, and which are rejected
 //! - `integrity`: which members are corrupt
 //! - `apply`: the state machine
 //! - `watch`: event delivery
@@ -50,6 +51,8 @@ pub mod memory;
 pub mod mutants;
 #[doc(hidden)]
 pub mod mvcc;
+#[doc(hidden)]
+pub mod overload;
 #[doc(hidden)]
 pub mod quota;
 pub mod raft;

@@ -185,6 +185,12 @@ pub enum Mutant {
     StaleWatchKept,
     /// A stalled member keeps the keep-alive streams that it cannot serve.
     StuckRenewalKept,
+    /// Every write is proposed at once.
+    WindowUnbounded,
+    /// A slow fsync counts as overload.
+    WindowIgnoresBaseLatency,
+    /// A connection is served until it has no waiting request.
+    HeavyClientKeepsTurn,
 }
 
 #[cfg(mutants)]

@@ -1,7 +1,6 @@
 //! Requests to the driver, and their responses.
 //!
-//! Every service holds a cheap clone of [`DriverHandle`]. Each caller chooses with [`WhenFull`] whether a full queue
-//! rejects its request or makes it wait.
+//! Every service holds a cheap clone of [`DriverHandle`]. A full queue makes the caller wait.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -138,7 +137,7 @@ pub struct ReadTimes {
 /// Why a proposal or linearizable read failed.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum ProposeError {
-    /// The queue is full, or too many committed entries are unapplied.
+    /// The request was shed, or too many committed entries are unapplied.
     TooManyRequests,
     /// The disk has no space for the WAL or the store to grow.
     NoSpace,
@@ -148,15 +147,6 @@ pub enum ProposeError {
     LeaderChanged,
     /// The member is stopping.
     Stopped,
-}
-
-/// How to handle a request when the driver's queue is full.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum WhenFull {
-    /// Fail with [`ProposeError::TooManyRequests`].
-    Refuse,
-    /// Wait for the next free slot, ahead of any request that would be rejected.
-    Wait,
 }
 
 /// Smaller payloads are bounded by the length of the driver's queue alone.
@@ -236,7 +226,7 @@ impl DriverHandle {
     ///
     /// # Errors
     /// [`ProposeError`]. The request may still be applied later, except after `TooManyRequests` and `NoSpace`.
-    pub async fn propose(&self, ticket: Ticket, payload: Bytes, when_full: WhenFull) -> Result<Applied, ProposeError> {
+    pub async fn propose(&self, ticket: Ticket, payload: Bytes) -> Result<Applied, ProposeError> {
         let (responder, response) = oneshot::channel();
         let queued = match u32::try_from(payload.len() / QUEUED_UNIT_BYTES).unwrap_or(u32::MAX) {
             0 => None,
@@ -245,10 +235,14 @@ impl DriverHandle {
                 Box::pin(Arc::clone(&self.queued).acquire_many_owned(units)).await.ok()
             }
         };
-        self.send_request(
-            Request::Propose { ticket, kind: EntryKind::Normal, payload, only_in: None, queued, responder },
-            when_full,
-        )
+        self.send_request(Request::Propose {
+            ticket,
+            kind: EntryKind::Normal,
+            payload,
+            only_in: None,
+            queued,
+            responder,
+        })
         .await?;
         response.await.unwrap_or(Err(ProposeError::Stopped))
     }
@@ -271,7 +265,7 @@ impl DriverHandle {
         let (responder, response) = oneshot::channel();
         let change =
             Request::Propose { ticket, kind: EntryKind::ConfChange, payload, only_in, queued: None, responder };
-        self.send_request(change, WhenFull::Wait).await?;
+        self.send_request(change).await?;
         self.receive(response).await?
     }
 
@@ -281,7 +275,7 @@ impl DriverHandle {
     /// [`ProposeError`].
     pub async fn progress(&self, member: MemberId) -> Result<Option<Progress>, ProposeError> {
         let (responder, response) = oneshot::channel();
-        self.send_request(Request::Progress { member, responder }, WhenFull::Wait).await?;
+        self.send_request(Request::Progress { member, responder }).await?;
         self.receive(response).await
     }
 
@@ -290,7 +284,7 @@ impl DriverHandle {
     /// # Errors
     /// [`ProposeError`].
     pub async fn transfer(&self, to: MemberId) -> Result<(), ProposeError> {
-        self.send_request(Request::Transfer { to }, WhenFull::Wait).await
+        self.send_request(Request::Transfer { to }).await
     }
 
     /// Shortens the current election timeout by `ticks`, unless there is a leader.
@@ -298,16 +292,16 @@ impl DriverHandle {
     /// # Errors
     /// [`ProposeError`].
     pub async fn advance_election(&self, ticks: u32) -> Result<(), ProposeError> {
-        self.send_request(Request::AdvanceElection { ticks }, WhenFull::Wait).await
+        self.send_request(Request::AdvanceElection { ticks }).await
     }
 
     /// Waits until the local store has applied everything that was committed at the time of the call.
     ///
     /// # Errors
     /// [`ProposeError`].
-    pub async fn read_barrier(&self, when_full: WhenFull) -> Result<ReadTimes, ProposeError> {
+    pub async fn read_barrier(&self) -> Result<ReadTimes, ProposeError> {
         let (responder, response) = oneshot::channel();
-        self.send_request(Request::Read { responder }, when_full).await?;
+        self.send_request(Request::Read { responder }).await?;
         response.await.unwrap_or(Err(ProposeError::Stopped))
     }
 
@@ -317,7 +311,7 @@ impl DriverHandle {
     /// [`ProposeError`].
     pub async fn flush(&self) -> Result<(), ProposeError> {
         let (responder, response) = oneshot::channel();
-        self.send_request(Request::Flush { responder }, WhenFull::Wait).await?;
+        self.send_request(Request::Flush { responder }).await?;
         self.receive(response).await
     }
 
@@ -425,11 +419,10 @@ impl DriverHandle {
         }
     }
 
-    async fn send_request(&self, request: Request, when_full: WhenFull) -> Result<(), ProposeError> {
+    async fn send_request(&self, request: Request) -> Result<(), ProposeError> {
         match self.requests.try_send(request) {
             Ok(()) => Ok(()),
             Err(TrySendError::Closed(_)) => Err(ProposeError::Stopped),
-            Err(TrySendError::Full(_)) if when_full == WhenFull::Refuse => Err(ProposeError::TooManyRequests),
             // Boxed, so that this rare case does not enlarge every request's future.
             Err(TrySendError::Full(request)) => {
                 Box::pin(self.requests.send(request)).await.map_err(|_| ProposeError::Stopped)
@@ -484,7 +477,7 @@ mod tests {
         let memory = MemoryBudget::new(Shares::default().with(Consumer::Requests, 8 << 20));
         let driver = DriverHandle::new(requests, urgent, Arc::default(), RequestIds::new(MemberId(1), 0), memory);
         let propose_and_cancel = || {
-            let proposing = pin!(driver.propose(driver.ticket(), vec![0; 1 << 20].into(), WhenFull::Wait));
+            let proposing = pin!(driver.propose(driver.ticket(), vec![0; 1 << 20].into()));
             assert!(proposing.poll(&mut Context::from_waker(Waker::noop())).is_pending());
         };
         (0..10).for_each(|_| propose_and_cancel());

@@ -2,10 +2,8 @@
 //!
 //! Limits in bytes that scale with the machine are shares of the [memory budget](crate::memory).
 
-/// Requests queued for the driver. When full, requests of a busy connection get `too many requests` and others wait.
+/// Requests queued for the driver. When full, senders wait.
 pub const QUEUED_REQUESTS_MAX: usize = 4096;
-/// A connection with this many open streams is busy. This limits how many of its requests can wait for a full queue.
-pub const BUSY_CONNECTION_STREAMS: usize = 16;
 /// Requests that the driver processes before it executes their effects.
 pub const REQUESTS_PER_STEP: usize = 1024;
 /// Lessor requests and lease renewals, which must not wait behind other requests. When full, the lessor retries and
@@ -31,8 +29,10 @@ pub const COMPLETIONS_MAX: usize = 64;
 pub const WAL_BATCHES_MAX: usize = 4;
 /// Commit index updates that wait to piggyback on a synced write. At the limit, they are written on their own.
 pub const LAZY_WRITES_MAX: usize = 64;
-/// Unapplied committed entries above which requests get `too many requests`, as in etcd.
+/// Unapplied committed entries above which the driver rejects proposals, as in etcd.
 pub const UNAPPLIED_MAX: u64 = 5_000;
+/// Unapplied committed entries above which a leader defers forwarded proposals. Its own clients get the remainder.
+pub const UNAPPLIED_FORWARDED_MAX: u64 = 4_000;
 /// Commands applied between two polls of timers and messages.
 pub const APPLY_COMMANDS_PER_STEP: usize = 512;
 /// Keys that one command may touch between two polls of timers and messages.
@@ -60,8 +60,9 @@ pub const PASSWORD_CACHE_MAX: usize = 8_192;
 pub const READ_KEYS_PER_STEP: usize = 1_000;
 /// Bytes of recent revisions cached for watchers. The oldest are evicted, and watchers that need them read the store.
 pub const WATCH_RECENT_BYTES_MAX: usize = 32 << 20;
-/// Revisions delivered to watchers between two polls of watch requests.
-pub const WATCH_REVISIONS_PER_STEP: usize = 256;
+/// Revisions delivered to watchers between two polls of watch requests. On a busy CPU, apply can run several steps for
+/// each of the fan-out's.
+pub const WATCH_REVISIONS_PER_STEP: usize = 8 * APPLY_COMMANDS_PER_STEP;
 /// Deliveries of one revision to one watcher after which the fan-out yields. A revision is never split.
 pub const WATCH_DELIVERIES_PER_STEP: usize = 2_048;
 /// Queued requests from watch streams. When full, streams wait before reading another request.
@@ -102,7 +103,7 @@ const _: () = {
     assert!(REQUESTS_PER_STEP <= QUEUED_REQUESTS_MAX);
     assert!(LESSOR_IN_FLIGHT_MAX < URGENT_REQUESTS_MAX);
     // Expiry alone must not make the driver reject writes.
-    assert!((LESSOR_IN_FLIGHT_MAX as u64) < UNAPPLIED_MAX);
+    assert!((LESSOR_IN_FLIGHT_MAX as u64) < UNAPPLIED_FORWARDED_MAX && UNAPPLIED_FORWARDED_MAX < UNAPPLIED_MAX);
     assert!(QUEUED_REQUESTS_MAX <= BATCHED_READS_MAX);
     assert!(UNAPPLIED_MAX < UNAPPLIED_URGENT_MAX);
     assert!(APPLY_COMMANDS_PER_STEP as u64 <= UNAPPLIED_MAX);

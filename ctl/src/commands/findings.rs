@@ -71,6 +71,7 @@ pub(super) fn findings(members: &[MemberState]) -> Vec<String> {
             [check_disk_full(&member.status), check_raft(&member.status, committed), check_space(&member.status)]
                 .into_iter()
                 .chain(host_findings)
+                .chain(member.metrics.iter().map(check_shedding))
                 .flatten();
         problems.extend(member_findings.map(|finding| format!("{} {finding}", member.endpoint)));
     }
@@ -83,6 +84,15 @@ pub(super) fn findings(members: &[MemberState]) -> Vec<String> {
         }
     }
     problems
+}
+
+fn check_shedding(metrics: &Metrics) -> Option<String> {
+    let mut clients = metrics.by_label("etcd_server_client_requests_shed_total", "client");
+    clients.sort_by(|(_, left), (_, right)| right.total_cmp(left));
+    let heaviest: Vec<_> = clients.iter().take(3).map(|(host, count)| format!("{count} from {host}")).collect();
+    let hint = "reduce that load, or give the members more CPU or faster disks";
+    (!clients.is_empty())
+        .then(|| format!("is overloaded, and has recently shed requests ({}): {hint}", heaviest.join(", ")))
 }
 
 /// The leader also reports its followers, which may not respond themselves.
@@ -248,5 +258,15 @@ mod tests {
         }
         let problems = findings(&members);
         assert!(matches!(&problems[..], [only] if only.starts_with("member b2 at b is sick (link)")), "{problems:?}");
+    }
+
+    #[test]
+    fn shedding_member_names_its_heaviest_client_first() {
+        let mut members = [member("a", 1_000, 0)];
+        for (host, count) in [("10.0.0.1", 7), ("::1", 900)] {
+            let line = format!("etcd_server_client_requests_shed_total{{client=\"{host}\"}} {count}\n");
+            members[0].metrics.as_mut().unwrap().text += &line;
+        }
+        assert!(findings(&members).concat().contains("shed requests (900 from ::1, 7 from 10.0.0.1)"));
     }
 }

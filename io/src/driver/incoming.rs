@@ -24,10 +24,16 @@ impl<B: Backend> Driver<B> {
         received.map_err(|LogLost { leader }| Fault::LogLost { leader })
     }
 
+    /// A forwarded proposal cannot be rejected. But if it waits, its follower holds further writes back.
+    pub(super) fn admits_peer_entries(&mut self) -> bool {
+        let is_behind = self.raft.is_leader() && self.check_apply_backlog(limits::UNAPPLIED_FORWARDED_MAX).is_some();
+        self.log_has_capacity() && !is_behind
+    }
+
     /// Processes a bounded number of incoming peer messages.
     pub(super) fn drain_inbox(&mut self) -> Result<(), Fault> {
         for _ in 0..limits::PEER_MESSAGES_PER_STEP {
-            let has_capacity = self.log_has_capacity();
+            let has_capacity = self.admits_peer_entries();
             let inbox = self.network.inbox();
             inbox.admit_entries(has_capacity);
             let Some(incoming) = inbox.try_recv() else { break };

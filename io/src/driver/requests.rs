@@ -17,7 +17,7 @@ use crate::workers::commit::Job;
 
 impl<B: Backend> Driver<B> {
     /// Processes a bounded number of queued requests. Urgent ones come first, and are accepted even while the WAL
-    /// writer lags.
+    /// writer lags. Other proposals are dropped if their caller has left.
     pub(super) fn drain_requests(&mut self, mut urgent: Option<Request>, now: Instant) {
         for _ in 0..limits::URGENT_REQUESTS_MAX {
             let Some(request) = urgent.take().or_else(|| self.queues.next_urgent()) else { break };
@@ -28,7 +28,9 @@ impl<B: Backend> Driver<B> {
                 let Some(request) = self.durability.first_request.take().or_else(|| self.queues.next_request()) else {
                     break;
                 };
-                self.on_request(request, limits::UNAPPLIED_MAX, now);
+                if !matches!(&request, Request::Propose { responder, .. } if responder.is_closed()) {
+                    self.on_request(request, limits::UNAPPLIED_MAX, now);
+                }
             }
         }
         self.pending.retry_expired_reads(now);
@@ -103,7 +105,7 @@ impl<B: Backend> Driver<B> {
     }
 
     /// Rejects proposals while too many committed entries are unapplied.
-    fn check_apply_backlog(&self, unapplied_max: u64) -> Option<ProposeError> {
+    pub(super) fn check_apply_backlog(&self, unapplied_max: u64) -> Option<ProposeError> {
         let unapplied = self.raft.commit().distance_from(self.applier.applied());
         (unapplied > unapplied_max).then_some(ProposeError::TooManyRequests)
     }

@@ -79,7 +79,7 @@ impl<B: Backend> Driver<B> {
         let deadline = deadlines.into_iter().flatten().min();
         let accepts_proposals = self.durability.accepts_proposals(&self.raft);
         let has_writes = self.durability.has_urgent_writes();
-        let has_capacity = self.log_has_capacity();
+        let has_capacity = self.admits_peer_entries();
         let Queues { requests, urgent, stop, log } = &mut self.queues;
         let workers = &mut self.durability.workers;
         let inbox = self.network.inbox();

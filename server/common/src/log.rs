@@ -221,7 +221,8 @@ struct MemberName(Value);
 
 impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Log {
     fn enabled(&self, metadata: &Metadata<'_>, _context: Context<'_, S>) -> bool {
-        self.threshold <= Severity::from_level(*metadata.level())
+        // h2 warns about the acknowledgements of the pings that measure a connection's backlog.
+        self.threshold <= Severity::from_level(*metadata.level()) && metadata.target() != "h2::proto::ping_pong"
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {

@@ -123,6 +123,7 @@ pub(crate) async fn run_member<D: Disk, B: Backend, H: Runtime<B>>(
     task::spawn(snapshot_sender.run());
     task::spawn(fanout.run());
     task::spawn(restore_values::run(parts.member.clone()));
+    task::spawn(parts.member.shedder().clone().run(parts.member.driver().clone()));
     task::spawn(health::run(parts.member.clone()));
     // Exits by itself once the driver has stopped.
     task::spawn(lessor.run());

@@ -86,7 +86,8 @@ impl<'a, B: Backend> Authorizer<'a, B> {
             Ok(info) if !info.username.is_empty() => Principal::User(info.username),
             _ => caller.principal.clone(),
         };
-        Caller { principal, ..caller.clone() }
+        // The cleanup of a lock outlives its request's deadline.
+        Caller { principal, sheddable: None, ..caller.clone() }
     }
 
     /// Looks up the user of a simple token. Simple tokens always use the current auth revision.

@@ -36,6 +36,7 @@ use crate::peers::renewals::RenewalQueues;
 use crate::request::caller::{Administrator, Caller};
 use crate::request::diversion::Diverter;
 use crate::request::header;
+use crate::request::shedder::Shedder;
 use crate::respond::reply_budget::ReplyBudget;
 use crate::stats::counters::ServiceCounters;
 
@@ -171,6 +172,7 @@ struct Inner<B> {
     reply_budget: ReplyBudget,
     admission: Admission,
     diverter: Arc<Diverter>,
+    shedder: Arc<Shedder>,
     renewals: RenewalQueues,
     backup_status: watch::Sender<Option<BackupStatus>>,
     fanout: FanoutHandle,
@@ -194,6 +196,7 @@ impl<B: Backend> ServerContext<B> {
         let counters = ServiceCounters::default();
         Self {
             inner: Arc::new(Inner {
+                shedder: Arc::new(Shedder::new(limits.timeout, driver.memory().clone())),
                 driver,
                 store,
                 identity,
@@ -241,6 +244,11 @@ impl<B: Backend> ServerContext<B> {
     #[must_use]
     pub fn diverter(&self) -> &Arc<Diverter> {
         &self.inner.diverter
+    }
+
+    #[must_use]
+    pub fn shedder(&self) -> &Arc<Shedder> {
+        &self.inner.shedder
     }
 
     pub(crate) fn renewals(&self) -> &RenewalQueues {

@@ -11,7 +11,7 @@ use detcd_core::ids::Ticket;
 use detcd_core::raft::Refusal;
 use detcd_io::clock::Instant;
 use detcd_io::codec::entry::{self, Field};
-use detcd_io::handle::{Applied, ProposeError, WhenFull};
+use detcd_io::handle::{Applied, ProposeError};
 use detcd_io::member_state::MemberState;
 use detcd_io::mutants::mutated;
 use detcd_io::stats::ops::Op;
@@ -23,6 +23,7 @@ use crate::context::ServerContext;
 use crate::read_index::LEADER_POLL;
 use crate::request::caller::{Administrator, Caller};
 use crate::request::overload;
+use crate::request::shedder::Sheddable;
 use crate::request::timeline::Phase;
 use crate::stats::counters::ServiceCounters;
 
@@ -111,8 +112,11 @@ impl<'a, B: Backend> Proposer<'a, B> {
         }
         let leaderless = AtomicBool::new(false);
         let is_urgent = field == Field::LeaseRevoke && self.member.limits().prioritize_revokes;
+        let is_data =
+            matches!(field, Field::Put | Field::Txn | Field::DeleteRange | Field::LeaseGrant | Field::LeaseRevoke);
+        let sheddable = caller.sheddable.filter(|_| is_data && !is_urgent);
         // Pinned here so that it is stored once, instead of in every future that it is passed to.
-        let proposal = pin!(self.propose_to_leader(ticket, &payload, is_urgent, caller.when_full, &leaderless));
+        let proposal = pin!(self.propose_to_leader(ticket, &payload, is_urgent, sheddable, &leaderless));
         caller.enter(Phase::Unanswered);
         let applied = self.wait_for_apply(proposal, &leaderless).await?;
         if let (Some(timeline), Some(times)) = (&caller.timeline, applied.times) {
@@ -140,7 +144,7 @@ impl<'a, B: Backend> Proposer<'a, B> {
             loop {
                 wait_for_leader(&leaderless, || self.lacks_leader()).await;
                 let propose = || self.member.driver().propose_change(ticket, payload.clone());
-                match overload::retry(WhenFull::Wait, propose).await {
+                match overload::retry(propose).await {
                     // Nothing was appended, so it is safe to retry. The blocking condition is short-lived.
                     Err(ProposeError::Refused(
                         reason @ (Refusal::NoLeader | Refusal::ChangePending | Refusal::Transferring),
@@ -210,16 +214,22 @@ impl<'a, B: Backend> Proposer<'a, B> {
         ticket: Ticket,
         payload: &Bytes,
         is_urgent: bool,
-        when_full: WhenFull,
+        sheddable: Option<Sheddable>,
         leaderless: &AtomicBool,
     ) -> Result<Applied, ProposeError> {
-        let driver = self.member.driver();
+        let (driver, shedder) = (self.member.driver(), self.member.shedder());
+        let mut slot = None;
+        if let Some(request) = sheddable {
+            leaderless.store(self.lacks_leader(), Ordering::Relaxed);
+            slot = Some(shedder.admit_write(request, payload.len()).await?);
+            leaderless.store(false, Ordering::Relaxed);
+        }
         let mut backoff = FIRST_LEADER_POLL;
         loop {
             wait_for_leader(leaderless, || self.lacks_leader()).await;
             let result = match is_urgent {
                 true => driver.propose_urgently(ticket, payload.clone(), None).await,
-                false => overload::retry(when_full, || driver.propose(ticket, payload.clone(), when_full)).await,
+                false => overload::retry(|| driver.propose(ticket, payload.clone())).await,
             };
             match result {
                 // Nothing was appended or forwarded, so a retry cannot apply it twice.
@@ -228,7 +238,12 @@ impl<'a, B: Backend> Proposer<'a, B> {
                     tokio::time::sleep(backoff).await;
                     backoff = (2 * backoff).min(LEADER_POLL);
                 }
-                result => return result,
+                // This refusal has taken seconds, and proposals before it are still in flight.
+                result @ Err(ProposeError::TooManyRequests) => return result,
+                result => {
+                    shedder.advance_writes(slot);
+                    return result;
+                }
             }
         }
     }

@@ -23,7 +23,7 @@ pub async fn read_barrier<B: Backend>(member: &ServerContext<B>, caller: &Caller
     caller.enter(Phase::Unanswered);
     let read_index = async {
         loop {
-            match overload::retry(caller.when_full, || member.driver().read_barrier(caller.when_full)).await {
+            match overload::retry(|| member.driver().read_barrier()).await {
                 Err(ProposeError::Refused(Refusal::NoLeader)) => tokio::time::sleep(LEADER_POLL).await,
                 result => return result,
             }

@@ -28,6 +28,7 @@ use crate::auth::Authorizer;
 use crate::context::ServerContext;
 use crate::read_index::read_barrier;
 use crate::request::caller::Caller;
+use crate::request::shedder::LargeRead;
 use crate::request::timeline::Phase;
 use crate::respond::chunked_reply::{AcceptsChunks, CHUNKING_THRESHOLD_BYTES, EncodedLists, HasLists, ListKind};
 use crate::respond::encoded::key_value;
@@ -52,6 +53,7 @@ pub struct ReplyBuilder<'a, B> {
     bytes_since_yield: usize,
     chunks: Option<AcceptsChunks>,
     lists: EncodedLists,
+    large_read: LargeRead,
 }
 
 impl<'a, B: Backend> ReplyBuilder<'a, B> {
@@ -69,7 +71,14 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
             bytes_since_yield: 0,
             chunks,
             lists: EncodedLists::default(),
+            large_read: LargeRead::default(),
         }
+    }
+
+    /// Marks this as the response to a read, which may be shed.
+    pub(crate) const fn for_read(mut self, caller: &Caller) -> Self {
+        self.large_read = LargeRead::of(caller.sheddable);
+        self
     }
 
     /// Marks this as the response to a write that was applied at `revision`.
@@ -124,7 +133,7 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
                 Progress::Rejected(reason) => return Err(status::status(status::rejected(reason))),
                 Progress::More => {
                     self.encode_if_large(ListKind::Range, || read.take_results());
-                    coop::yield_now().await;
+                    Box::pin(self.member.shedder().next_turn(&mut self.large_read)).await?;
                     blocking::wait_for_capacity().await;
                 }
             }
@@ -311,7 +320,7 @@ impl<'a, B: Backend> Ranges<'a, B> {
             blocking::wait_for_capacity().await;
         }
         let started = Instant::now();
-        let mut builder = ReplyBuilder::new(self.member, chunks);
+        let mut builder = ReplyBuilder::new(self.member, chunks).for_read(caller);
         let mut point = ReadPoint::now(builder.view());
         if mutated!(SerializableBehind) && request.serializable {
             point.revision = point.compacted.max(point.revision - 1).max(1);

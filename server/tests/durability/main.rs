@@ -15,11 +15,8 @@ use detcd_io::fault::Fault;
 use detcd_io::limits;
 use detcd_io::memory::Consumer;
 use detcd_proto::etcdserverpb as pb;
-use detcd_proto::etcdserverpb::kv_server::Kv as _;
 use detcd_proto::etcdserverpb::maintenance_server::Maintenance as _;
-use detcd_services::grpc::kv::KvService;
 use detcd_services::grpc::maintenance::MaintenanceService;
-use detcd_services::request::overload::BusyConnection;
 use tonic::{Code, Request, Status};
 
 use crate::member::{Storage, TestMember, settle};
@@ -173,21 +170,20 @@ async fn full_backend_rejects_puts_until_space_is_freed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn full_queue_rejects_only_busy_connections() {
+async fn queued_put_is_not_proposed_once_its_caller_has_left() {
     let storage = Storage::new();
     let mut node = storage.assemble().await;
-    let waiting: Vec<_> = (0..limits::QUEUED_REQUESTS_MAX).map(|number| node.put(value(number))).collect();
-    let queued_put = node.put("it waits for room");
-    let mut busy = Request::new(pb::PutRequest { key: "one too many".into(), ..Default::default() });
-    busy.extensions_mut().insert(BusyConnection);
+    let abandoned = node.put("abandoned");
+    let waiting: Vec<_> = (0..=limits::QUEUED_REQUESTS_MAX).map(|number| node.put(value(number))).collect();
     settle().await;
-    let status = KvService::new(node.member.clone()).put(busy).await.expect_err("the queue is full");
-    assert_eq!((status.code(), status.message()), (Code::Unknown, "etcdserver: too many requests"));
-    assert!(!waiting.iter().any(|put| put.is_finished()));
+    abandoned.abort();
+    settle().await;
     node.start_driver();
-    for put in waiting.into_iter().chain([queued_put]) {
+    let revision = 1 + waiting.len() as i64;
+    for put in waiting {
         put.await.unwrap().unwrap();
     }
+    assert_eq!(node.member.store().current(), revision);
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,7 +3,6 @@
 use detcd_common::status;
 use detcd_core::reply::Rejected;
 use detcd_io::codec::entry::{self, Field};
-use detcd_io::handle::WhenFull;
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::etcdserverpb::alarm_request::AlarmAction;
 use detcd_services::read_index::read_barrier;
@@ -25,7 +24,7 @@ async fn propose(
 ) -> Result<(), Error> {
     let ticket = member.driver().ticket();
     let payload = entry::encode(ticket, member.store().auth().as_root(), field, &message);
-    let status = match member.driver().propose(ticket, payload, WhenFull::Wait).await.map(|applied| applied.reply) {
+    let status = match member.driver().propose(ticket, payload).await.map(|applied| applied.reply) {
         Ok(Err(reason)) if Some(reason) != done => status::status(status::rejected(reason)),
         Ok(_) => return Ok(()),
         Err(error) => status::from_propose_error(error),

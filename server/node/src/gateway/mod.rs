@@ -27,7 +27,6 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
 use axum::routing::any;
 use detcd_services::request::certificate::ClientCertificate;
-use detcd_services::request::overload::BusyConnection;
 use tonic::{Code, Status};
 
 use self::requests::RequestBody;
@@ -92,9 +91,6 @@ impl Gateway {
         *request.headers_mut() = headers;
         if let Some(address) = head.extensions.get::<SocketAddr>() {
             request.extensions_mut().insert(*address);
-        }
-        if let Some(busy) = head.extensions.get::<BusyConnection>() {
-            request.extensions_mut().insert(*busy);
         }
         let (head, body) = self.services.handle(request).await.into_parts();
         let mut response_body = ResponseBody::new(method, body, timeout, self.services.memory().clone());

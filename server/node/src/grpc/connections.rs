@@ -10,15 +10,13 @@ use axum::body::Body;
 use axum::http::header::DATE;
 use axum::http::{HeaderValue, Request, Response, Version};
 use detcd_io::clock::Instant;
-use detcd_io::limits::BUSY_CONNECTION_STREAMS;
 use detcd_io::memory::MemoryBudget;
 use detcd_io::memory::process::Reservation;
 use detcd_services::config::Keepalive;
 use detcd_services::request::certificate::ClientCertificate;
 use detcd_services::request::diversion::{Diverter, Reconnect};
-use detcd_services::request::overload::BusyConnection;
-use futures_util::TryFutureExt as _;
 use futures_util::future::Either;
+use futures_util::{FutureExt as _, TryFutureExt as _};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -29,6 +27,7 @@ use tower_service::Service as _;
 use crate::grpc::authority::AnyAuthority;
 use crate::grpc::request_reader::STREAM_WINDOW_BYTES;
 use crate::grpc::services::{GrpcServices, is_grpc};
+use crate::grpc::shedding;
 use crate::transport::connection_limit::{ConnectionSlot, Listener};
 use crate::transport::http1_head::{HeadMeter, MeteredHeads};
 use crate::transport::sockets::Accepted;
@@ -205,16 +204,22 @@ async fn serve_connection(
     let output = BufferedSocket::new(socket, config.keepalive.client_interval, config.keepalive.permits_idle_pings);
     let builder = connection_builder(new_streams.clone(), config, is_tls);
     let takeover = Takeover::default();
-    let (request_takeover, stream_counter) = (takeover.clone(), output.clone());
+    let (request_takeover, backlog) = (takeover.clone(), output.clone());
     let header_meter = Arc::<HeadMeter>::default();
     let input = MeteredHeads::new(output.clone(), Arc::clone(&header_meter), handlers.memory.clone(), buffers);
     let service = service_fn(move |request: Request<Incoming>| {
+        let unread = backlog.unread();
+        if let Some(shedder) = handlers.grpc.as_ref().and_then(|grpc| grpc.shedder.as_ref())
+            && shedder.sheds(remote_address, request.uri().path(), request.headers(), unread)
+        {
+            return Either::Left(shedding::reject(request.into_body()).map(Ok));
+        }
         let is_http1 = request.version() < Version::HTTP_2;
         let mut request = request.map(|body| if is_http1 { header_meter.on_request(body) } else { Body::new(body) });
         if is_http1 {
             request.extensions_mut().insert(request_takeover.clone());
-        } else if BUSY_CONNECTION_STREAMS <= stream_counter.add_stream() {
-            request.extensions_mut().insert(BusyConnection);
+        } else if let Some(unread) = unread {
+            request.extensions_mut().insert(unread);
         }
         request.extensions_mut().insert(remote_address);
         if handlers.active_diverter().is_some() && RECONNECT_INTERVAL <= accepted_at.elapsed() {
@@ -226,7 +231,7 @@ async fn serve_connection(
         if let Some(certificate) = &certificate {
             request.extensions_mut().insert(certificate.clone());
         }
-        handlers.call(request)
+        Either::Right(handlers.call(request))
     });
     let connection = pin!(
         builder.serve_connection(TokioIo::new(tokio::io::join(AnyAuthority::new(input), output.clone())), service)

@@ -8,5 +8,6 @@ pub(crate) mod deadline;
 mod encoded_path;
 pub(crate) mod request_reader;
 pub(crate) mod services;
+mod shedding;
 mod shortcut;
 mod txn_shape;

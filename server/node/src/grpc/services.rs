@@ -16,6 +16,7 @@ use detcd_proto::etcdserverpb::RangeStreamResponse;
 use detcd_proto::etcdserverpb::kv_server::Kv;
 use detcd_services::request::diversion::Diverter;
 use detcd_services::request::header;
+use detcd_services::request::shedder::Shedder;
 use detcd_services::respond::chunked_reply::AcceptsChunks;
 use detcd_services::respond::reply_budget::SharedPermit;
 use http_body_util::BodyExt as _;
@@ -44,6 +45,7 @@ pub(crate) struct GrpcServices {
     rpcs: Arc<Rpcs>,
     admission: Admission,
     pub(super) diverter: Option<Arc<Diverter>>,
+    pub(super) shedder: Option<Arc<Shedder>>,
 }
 
 struct RegisteredService {
@@ -66,7 +68,7 @@ impl GrpcServices {
     /// Creates an empty set of services that accepts messages of up to `receive_max` bytes.
     pub(crate) fn new(rpcs: Arc<Rpcs>, receive_max: usize) -> Self {
         let admission = Admission { memory: MemoryBudget::default(), receive_max, txn_ops_max: usize::MAX };
-        Self { services: Vec::new(), fast_path_kv: None, rpcs, admission, diverter: None }
+        Self { services: Vec::new(), fast_path_kv: None, rpcs, admission, diverter: None, shedder: None }
     }
 
     /// Applies a member's memory budget and its `--max-txn-ops`.
@@ -74,8 +76,8 @@ impl GrpcServices {
         Self { admission: Admission { memory, txn_ops_max, ..self.admission }, ..self }
     }
 
-    pub(crate) fn with_diverter(self, diverter: Arc<Diverter>) -> Self {
-        Self { diverter: Some(diverter), ..self }
+    pub(crate) fn with_policies(self, diverter: Arc<Diverter>, shedder: Arc<Shedder>) -> Self {
+        Self { diverter: Some(diverter), shedder: Some(shedder), ..self }
     }
 
     /// The memory budget that requests are charged to.

@@ -197,7 +197,7 @@ pub(crate) fn serve_clients<B: Backend>(
     let maintenance = MaintenanceServer::from_arc(maintenance);
     let watch = WatchServer::from_arc(watch);
     let grpc = GrpcServices::new(Arc::clone(metrics.rpcs()), receive_max)
-        .with_diverter(Arc::clone(member.diverter()))
+        .with_policies(Arc::clone(member.diverter()), Arc::clone(member.shedder()))
         .with_limits(member.driver().memory().clone(), member.limits().txn_ops_max)
         .with_service(kv.max_decoding_message_size(receive_max).max_encoding_message_size(send_max))
         .with_fast_path(Box::new(KvService::new(member.clone())))

@@ -13,6 +13,7 @@ mod health;
 mod leases;
 mod member_stats;
 mod memory;
+mod overload;
 mod peers;
 mod process;
 pub(crate) mod rpc;
@@ -226,6 +227,7 @@ impl Metrics {
         member_stats::add_promotions(&mut out, member.counters());
         auth::add(&mut out, &member.counters().refusals);
         corruption::add(&mut out, member.counters(), member.store().is_auth_enabled());
+        overload::add(&mut out, member.shedder());
         health::add(&mut out, member.identity().member, member.diverter());
         backup::add(&mut out, member.backup_status().borrow().as_ref());
         if let Some(agent) = &self.inner.sources.agent {

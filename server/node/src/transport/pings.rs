@@ -1,17 +1,22 @@
 //! Disconnects clients that ping too often, by grpc-go's keepalive enforcement rules (`--grpc-keepalive-min-time`).
 //!
-//! h2 acknowledges pings itself without reporting them, so this module tracks the frame headers on the socket.
+//! h2 acknowledges pings itself without reporting them, so this module tracks the frame headers on the socket. That
+//! also serves the member's own pings, which measure the [`Backlog`].
 
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use detcd_core::overload::backlog::Backlog;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const PING: u8 = 6;
 const GOAWAY: u8 = 7;
+const CONTINUATION: u8 = 9;
+const END_HEADERS: u8 = 4;
 const ACK: u8 = 1;
+const BACKLOG_PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0backlog?";
 const ENHANCE_YOUR_CALM: u32 = 11;
 /// The GOAWAY debug data that makes gRPC clients ping less often.
 const TOO_MANY_PINGS: &[u8] = b"too_many_pings";
@@ -35,6 +40,7 @@ pub(super) struct PingEnforcer {
     strikes: u8,
     /// Whether headers or data were sent to the client since its last ping.
     was_served: bool,
+    pub(super) backlog: Backlog,
 }
 
 /// Tracks the frame boundaries in one direction.
@@ -66,7 +72,9 @@ impl FrameTracker {
     }
 
     const fn is_at_frame_boundary(&self) -> bool {
-        self.header_len == 0 && self.payload_remaining == 0
+        let [_, _, _, kind, flags, ..] = self.header;
+        let is_continued = matches!(kind, HEADERS | CONTINUATION) && flags & END_HEADERS == 0;
+        self.header_len == 0 && self.payload_remaining == 0 && !is_continued
     }
 }
 
@@ -83,6 +91,7 @@ impl PingEnforcer {
             last_ping: None,
             strikes: 0,
             was_served: false,
+            backlog: Backlog::default(),
         }
     }
 
@@ -101,7 +110,11 @@ impl PingEnforcer {
         let mut last_stream = self.last_stream;
         self.received.scan(bytes, |kind, flags, stream| match kind {
             PING if flags & ACK == 0 => pings += 1,
-            HEADERS => last_stream = last_stream.max(stream),
+            PING => self.backlog.on_ping_acknowledged(),
+            HEADERS => {
+                last_stream = last_stream.max(stream);
+                self.backlog.on_request();
+            }
             _ => {}
         });
         self.last_stream = last_stream;
@@ -110,11 +123,17 @@ impl PingEnforcer {
         (STRIKES_MAX < self.strikes && self.sent.is_at_frame_boundary()).then(|| self.goaway_frame())
     }
 
+    /// The connection yields with unread input. Returns a frame to send next, if one is due.
+    pub(super) fn on_yield(&mut self, now: Duration) -> Option<&'static [u8]> {
+        // h2 sends its SETTINGS before it reads a request.
+        let may_send = 0 < self.last_stream && self.sent.is_at_frame_boundary();
+        (may_send && self.backlog.on_yield(now)).then_some(BACKLOG_PING)
+    }
+
     /// Inspects bytes sent to the client.
     pub(super) fn on_sent(&mut self, bytes: &[u8]) {
         if self.preface.is_some() {
-            let was_served = &mut self.was_served;
-            self.sent.scan(bytes, |kind, _, _| *was_served |= matches!(kind, DATA | HEADERS));
+            self.sent.scan(bytes, |kind, _, _| self.was_served |= matches!(kind, DATA | HEADERS));
         }
     }
 

@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -158,8 +159,11 @@ const TLS_HANDSHAKE: u8 = 0x16;
 /// Timeout for the first byte on a port that serves both TLS and plaintext. Same as for HTTP headers.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
-/// The address reported for Unix socket clients, which are always local.
-const UNIX_CLIENT_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+/// The address reported for a Unix socket client, which is always local. Load shedding tells clients apart by the port.
+fn unix_client_address() -> SocketAddr {
+    static PORT: AtomicU16 = AtomicU16::new(0);
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), PORT.fetch_add(1, Ordering::Relaxed))
+}
 
 impl Acceptor {
     /// Requires TLS on accepted connections.
@@ -179,9 +183,11 @@ impl Acceptor {
     pub(crate) async fn accept(&self) -> io::Result<Accepted> {
         let (socket, remote_address) = match &self.socket {
             ListenSocket::Tcp(listener) => listener.accept().await.map(|(socket, from)| (socket.into(), from))?,
-            ListenSocket::Unix(listener) => (Connection::Unix(listener.socket.accept().await?.0), UNIX_CLIENT_ADDRESS),
+            ListenSocket::Unix(listener) => {
+                (Connection::Unix(listener.socket.accept().await?.0), unix_client_address())
+            }
             ListenSocket::InProcess(sockets) => match sockets.lock().await.recv().await {
-                Some(socket) => (Connection::Unix(UnixStream::from_std(socket)?), UNIX_CLIENT_ADDRESS),
+                Some(socket) => (Connection::Unix(UnixStream::from_std(socket)?), unix_client_address()),
                 None => std::future::pending().await,
             },
         };

@@ -6,7 +6,8 @@
 //!
 //! Gain: 31% less CPU in `range, linearizable 1000`. See "Fast paths" in `docs/performance.md`.
 
-use std::pin::Pin;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -184,31 +185,32 @@ impl<C: Graceful, U: Future<Output = ()>> Future for ConnectionTask<'_, C, U> {
         self.task.waker.register(context.waker());
         for _ in 0..ROUNDS_MAX {
             self.task.is_polling.store(true, SeqCst);
-            if let Poll::Ready(result) = self.poll_parts() {
-                return Poll::Ready(result);
+            // Once tokio's budget had run out, every other woken stream would be polled in vain, and the socket would seem
+            // drained. The limit on reads and flow control bound the work instead.
+            let parts = pin!(coop::unconstrained(poll_fn(|_| self.poll_parts()))).poll(context);
+            if parts.is_ready() {
+                return parts;
             }
             if !self.is_woken() {
-                self.send();
-                self.task.is_polling.store(false, SeqCst);
-                if !self.is_woken() {
-                    return Poll::Pending;
-                }
-            }
-            if !coop::has_budget_remaining() {
                 break;
             }
         }
+        let has_input = self.output.resume_reading();
         self.send();
         self.task.is_polling.store(false, SeqCst);
-        context.waker().wake_by_ref();
+        if has_input {
+            self.connection.flag.is_woken.store(true, SeqCst);
+            // Unlike a wakeup, this lets the runtime poll I/O and timers first.
+            let _ = pin!(tokio::task::yield_now()).poll(context);
+        } else if self.is_woken() {
+            context.waker().wake_by_ref();
+        }
         Poll::Pending
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::future::poll_fn;
-    use std::pin::pin;
     use std::sync::atomic::AtomicUsize;
     use std::time::Duration;
 

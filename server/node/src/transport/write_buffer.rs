@@ -4,6 +4,8 @@
 //! connection's poll ends or the buffer is full. Once HTTP has finished, no such poll drives the socket any more, so a
 //! flush sends immediately.
 //!
+//! Reads are limited per poll, so that a flood of requests delays other tasks by little.
+//!
 //! Gain: 31% less CPU in `range, linearizable 1000`. See "Fast paths" in `docs/performance.md`.
 
 use std::future::poll_fn;
@@ -12,15 +14,19 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, BytesMut};
+use detcd_core::overload::backlog::Unread;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::transport::pings::PingEnforcer;
 use crate::transport::sockets::Connection;
 
 const BUFFER_BYTES_MAX: usize = 64 * 1024;
+/// The input of one poll, in which each request counts as [`REQUEST_BYTES`] more.
+const READ_BYTES_MAX: u64 = 96 << 10;
+const REQUEST_BYTES: u64 = 1 << 10;
 
 /// How long to wait for a client to disconnect after a GOAWAY.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -41,6 +47,9 @@ struct Shared {
     goaway_sent: bool,
     /// Whether a flush sends the buffer. Otherwise it is a no-op.
     flush_enabled: bool,
+    /// Since the connection last yielded or was drained.
+    read_bytes: u64,
+    opened: Instant,
 }
 
 impl BufferedSocket {
@@ -48,7 +57,15 @@ impl BufferedSocket {
     /// for any client.
     pub(crate) fn new(socket: Connection, min_ping_interval: Duration, permits_idle_pings: bool) -> Self {
         let pings = PingEnforcer::new(min_ping_interval, permits_idle_pings);
-        let shared = Shared { socket, buffer: BytesMut::new(), pings, goaway_sent: false, flush_enabled: false };
+        let shared = Shared {
+            socket,
+            buffer: BytesMut::new(),
+            pings,
+            goaway_sent: false,
+            flush_enabled: false,
+            read_bytes: 0,
+            opened: Instant::now(),
+        };
         Self { shared: Arc::new(Mutex::new(shared)), streams: Arc::default() }
     }
 
@@ -57,9 +74,24 @@ impl BufferedSocket {
         self.streams.store(streams, Ordering::Relaxed);
     }
 
-    /// Counts one more open stream until the next recount. Returns the previous count.
-    pub(crate) fn add_stream(&self) -> usize {
-        self.streams.fetch_add(1, Ordering::Relaxed)
+    /// How long the request that was just read has waited, if the connection has a backlog.
+    pub(crate) fn unread(&self) -> Option<Unread> {
+        let shared = self.lock();
+        shared.pings.backlog.unread(|| shared.opened.elapsed())
+    }
+
+    /// Ends a poll. Returns whether reading had reached its limit, in which case no wakeup is registered for it.
+    pub(crate) fn resume_reading(&self) -> bool {
+        let mut shared = self.lock();
+        if shared.read_bytes < READ_BYTES_MAX {
+            return false;
+        }
+        shared.read_bytes = 0;
+        let now = shared.opened.elapsed();
+        if let Some(ping) = shared.pings.on_yield(now) {
+            shared.buffer.extend_from_slice(ping);
+        }
+        true
     }
 
     /// After a GOAWAY, drains the input so that the client can read the reason. Closing a socket with unread input
@@ -120,12 +152,20 @@ impl AsyncRead for BufferedSocket {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, read_buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let mut shared = self.lock();
         if !shared.goaway_sent {
-            let before = read_buf.filled().len();
-            ready!(Pin::new(&mut shared.socket).poll_read(context, read_buf))?;
-            let streams = self.streams.load(Ordering::Relaxed);
-            let Some(goaway) = shared.pings.on_received(&read_buf.filled()[before..], streams) else {
-                return Poll::Ready(Ok(()));
-            };
+            if READ_BYTES_MAX <= shared.read_bytes && !shared.flush_enabled {
+                return Poll::Pending;
+            }
+            let (before, requests) = (read_buf.filled().len(), shared.pings.backlog.requests());
+            if Pin::new(&mut shared.socket).poll_read(context, read_buf)?.is_pending() {
+                if 0 < std::mem::take(&mut shared.read_bytes) {
+                    shared.pings.backlog.on_drained();
+                }
+                return Poll::Pending;
+            }
+            let bytes = &read_buf.filled()[before..];
+            let goaway = shared.pings.on_received(bytes, self.streams.load(Ordering::Relaxed));
+            shared.read_bytes += bytes.len() as u64 + REQUEST_BYTES * (shared.pings.backlog.requests() - requests);
+            let Some(goaway) = goaway else { return Poll::Ready(Ok(())) };
             read_buf.set_filled(before);
             shared.buffer.extend_from_slice(&goaway);
             shared.goaway_sent = true;

@@ -10,7 +10,6 @@ use detcd_io::blocking;
 use detcd_io::clock::Instant;
 use detcd_io::codec::entry::Field;
 use detcd_io::codec::request;
-use detcd_io::coop;
 use detcd_io::limits;
 use detcd_io::mutants::mutated;
 use detcd_io::stats::add;
@@ -32,6 +31,7 @@ use crate::context::{ServerContext, respond};
 use crate::proposals::Proposer;
 use crate::reply::{Ranges, ReplyBuilder, range_response};
 use crate::request::caller::Caller;
+use crate::request::shedder::LargeRead;
 use crate::request::timeline::Phase;
 use crate::respond::chunked_reply::AcceptsChunks;
 use crate::respond::encoded::key_value;
@@ -119,7 +119,7 @@ impl<B: Backend> KvService<B> {
             (reply, pin)
         };
         let builder = ReplyBuilder::new(&self.member, chunks);
-        let mut builder = if is_read_only { builder } else { builder.after_write(reply.revision) };
+        let mut builder = if is_read_only { builder.for_read(caller) } else { builder.after_write(reply.revision) };
         let mut response = builder.txn(&reply).await?;
         caller.enter(Phase::Other);
         response.header = Some(self.member.header(reply.revision));
@@ -132,13 +132,13 @@ impl<B: Backend> KvService<B> {
         caller.enter(Phase::Store);
         blocking::wait_for_capacity().await;
         let mut view = self.member.store().view();
-        let mut run = ApplyRun::begin_read(request);
+        let (mut run, mut large_read) = (ApplyRun::begin_read(request), LargeRead::of(caller.sheddable));
         loop {
             let step;
             (step, run, view) =
                 blocking::offload(move || (run.advance(&view, limits::READ_KEYS_PER_STEP), run, view)).await;
             match step.map_err(|fault| self.member.fail(fault))? {
-                Step::More => coop::yield_now().await,
+                Step::More => self.member.shedder().next_turn(&mut large_read).await?,
                 Step::Done(outcome) => {
                     assert!(outcome.writes.is_empty(), "a read-only transaction writes nothing");
                     return match outcome.reply.map_err(rejection_status)? {
@@ -205,7 +205,8 @@ impl<B: Backend> Kv for KvService<B> {
         response.extensions_mut().insert(SharedPermit::clone(&shared_permit));
         task::spawn(async move {
             let mut reply_permit = member.reply_budget().permit();
-            let result = stream_range(&member, &permit, read, &mut reply_permit, &chunks).await;
+            let result =
+                stream_range(&member, &permit, read, LargeRead::of(caller.sheddable), &mut reply_permit, &chunks).await;
             // The last chunks are still queued.
             reply_permit.into_charge().map(|charge| shared_permit.set(charge));
             if let Err(status) = result {
@@ -284,6 +285,7 @@ async fn stream_range<B: Backend>(
     member: &ServerContext<B>,
     permit: &Permit,
     mut read: StreamRead,
+    mut large_read: LargeRead,
     reply_permit: &mut ReplyPermit<'_>,
     chunks: &mpsc::Sender<Result<pb::RangeStreamResponse, Status>>,
 ) -> Result<(), Status> {
@@ -295,7 +297,7 @@ async fn stream_range<B: Backend>(
         // Take a new view for each batch, so that a slow client does not block compaction.
         let progress = read.advance(&member.store().view(), size.keys(), limits::READ_KEYS_PER_STEP);
         match progress.map_err(|fault| member.fail(fault))? {
-            Progress::More => coop::yield_now().await,
+            Progress::More => member.shedder().next_turn(&mut large_read).await?,
             Progress::Rejected(reason) => return Err(rejection_status(reason)),
             Progress::Done(chunk) => {
                 Authorizer::new(member).recheck(permit)?;

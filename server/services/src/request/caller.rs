@@ -6,12 +6,11 @@ use std::sync::Arc;
 use detcd_core::reply::Rejected;
 use detcd_core::watch::Create;
 use detcd_io::clock::Instant;
-use detcd_io::handle::WhenFull;
 use tonic::Request;
 
 use crate::request::certificate::ClientCertificate;
 use crate::request::header;
-use crate::request::overload::BusyConnection;
+use crate::request::shedder::Sheddable;
 use crate::request::timeline::{Phase, Timeline};
 
 /// Metadata keys in which clients and gateways send their token.
@@ -24,16 +23,15 @@ pub struct Caller {
     pub(crate) principal: Principal,
     /// The request's type name, for logging denials.
     pub(crate) request_type: &'static str,
-    /// Whether the request waits or is rejected when the member is at its request limit.
-    pub(crate) when_full: WhenFull,
+    /// `None` if an overloaded member still serves the request.
+    pub(crate) sheddable: Option<Sheddable>,
     /// The request's timeline, if it arrived over a socket.
     pub(crate) timeline: Option<Timeline>,
 }
 
 impl Caller {
     /// The caller for a member's own requests and those it makes for a peer.
-    pub const MEMBER: Self =
-        Self { principal: Principal::Member, request_type: "", when_full: WhenFull::Wait, timeline: None };
+    pub const MEMBER: Self = Self { principal: Principal::Member, request_type: "", sheddable: None, timeline: None };
 
     /// Extracts the caller from a request. A token takes precedence over a certificate, even if the token is invalid.
     pub(crate) fn from_request<T>(request: &Request<T>) -> Self {
@@ -44,14 +42,14 @@ impl Caller {
         let certificate = certificate.filter(|_| header::find(headers, "grpcgateway-accept").is_none());
         let common_name = certificate.map(|certificate| Arc::clone(&certificate.common_name));
         let principal = Principal::Client { token: token.map(|token| parse_token(token.as_bytes())), common_name };
-        let when_full = request.extensions().get::<BusyConnection>().map_or(WhenFull::Wait, |_| WhenFull::Refuse);
-        Self { principal, request_type: type_path::<T>(), when_full, timeline: request.extensions().get().cloned() }
+        let sheddable = Some(Sheddable::of(request));
+        Self { principal, request_type: type_path::<T>(), sheddable, timeline: request.extensions().get().cloned() }
     }
 
     /// A client that sent a request of type `T` with this token, if any.
     pub fn with_token<T>(token: Option<&[u8]>) -> Self {
         let principal = Principal::Client { token: token.map(parse_token), common_name: None };
-        Self { principal, request_type: type_path::<T>(), when_full: WhenFull::Wait, timeline: None }
+        Self { principal, request_type: type_path::<T>(), sheddable: None, timeline: None }
     }
 
     /// Records that the request has entered `phase`.

@@ -65,7 +65,7 @@ fn describe<T>(request: &Request<T>, message: &[u8]) -> Call {
         client: request.extensions().get().copied().unwrap_or_else(|| SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))),
         retries: retries(request),
         digest: BuildHasherDefault::<DefaultHasher>::new().hash_one((type_name::<T>(), message)),
-        timeout: header::find(headers, timeout::HEADER).and_then(|value| timeout::parse(value.to_str().ok()?)),
+        timeout: timeout::of(headers),
         has_local_response: requires_leader,
         requires_leader,
     }

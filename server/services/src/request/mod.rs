@@ -6,5 +6,6 @@ pub mod diversion;
 pub mod header;
 pub(crate) mod memory_limit;
 pub mod overload;
+pub mod shedder;
 pub mod timeline;
 pub mod timeout;

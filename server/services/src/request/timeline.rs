@@ -104,6 +104,10 @@ impl Timeline {
         self.0.client
     }
 
+    pub(crate) fn started(&self) -> Instant {
+        self.lock()[0].1
+    }
+
     /// Whether the request was delayed on purpose: it exceeded a quota, or was a failed login.
     #[must_use]
     pub fn is_throttled(&self) -> bool {

@@ -2,8 +2,16 @@
 
 use std::time::Duration;
 
+use http::HeaderMap;
+
 pub const HEADER: &str = "grpc-timeout";
 const DIGITS_MAX: usize = 8;
+
+/// A request's timeout, if it has a valid one.
+#[must_use]
+pub fn of(headers: &HeaderMap) -> Option<Duration> {
+    parse(super::header::find(headers, HEADER)?.to_str().ok()?)
+}
 
 #[must_use]
 pub fn parse(text: &str) -> Option<Duration> {

@@ -1,0 +1,82 @@
+//! Measures how long the requests of one connection have waited unread.
+//!
+//! Most of that backlog is in the client's buffers, where no socket option can see it. The acknowledgement of a ping
+//! waits in the same queue. So whatever is read before it was sent no later than the ping arrived.
+
+use alloc::collections::VecDeque;
+use core::time::Duration;
+
+const PING_INTERVAL: Duration = Duration::from_millis(50);
+/// Reached only by a wait beyond which everything is rejected anyway.
+const PINGS_MAX: usize = 128;
+/// The socket also runs empty while TCP refills it from the client's backlog, but not so often in a row.
+const DRAINS_MIN: u8 = 4;
+/// Renewals on the same connection wait for as long.
+const WAIT_MAX: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Default)]
+pub struct Backlog {
+    requests: u64,
+    /// The time of each unacknowledged ping, and the requests that had been read by then.
+    pings: VecDeque<(Duration, u64)>,
+    /// Pings from before the connection was last drained. They wait for the network, not for this member.
+    obsolete: usize,
+    /// Since the last yield.
+    drains: u8,
+    ping_due: Option<Duration>,
+}
+
+/// A lower bound for a request that is read now.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct Unread {
+    pub waited: Duration,
+    requests_ahead: u64,
+}
+
+impl Unread {
+    #[must_use]
+    pub fn is_too_late(self, timeout: Duration) -> bool {
+        super::wait_max(timeout, self.requests_ahead).min(WAIT_MAX) < self.waited
+    }
+}
+
+impl Backlog {
+    #[must_use]
+    pub const fn requests(&self) -> u64 {
+        self.requests
+    }
+
+    pub const fn on_request(&mut self) {
+        self.requests += 1;
+    }
+
+    /// The connection yields before it has read everything. Returns whether to send a ping.
+    pub fn on_yield(&mut self, now: Duration) -> bool {
+        self.drains = 0;
+        let is_due = *self.ping_due.get_or_insert(now + PING_INTERVAL) <= now && self.pings.len() < PINGS_MAX;
+        if is_due {
+            self.ping_due = Some(now + PING_INTERVAL);
+            self.pings.push_back((now, self.requests));
+        }
+        is_due
+    }
+
+    /// All input that has arrived since the previous call is read.
+    pub fn on_drained(&mut self) {
+        self.drains = self.drains.saturating_add(1);
+        if DRAINS_MIN <= self.drains {
+            (self.obsolete, self.ping_due) = (self.pings.len(), None);
+        }
+    }
+
+    pub fn on_ping_acknowledged(&mut self) {
+        self.pings.pop_front();
+        self.obsolete = self.obsolete.saturating_sub(1);
+    }
+
+    /// `now` is called only if there is a backlog.
+    pub fn unread(&self, now: impl FnOnce() -> Duration) -> Option<Unread> {
+        let (sent, requests) = self.pings.get(self.obsolete)?;
+        Some(Unread { waited: now().saturating_sub(*sent), requests_ahead: self.requests - requests })
+    }
+}

@@ -1,0 +1,90 @@
+//! Self-clocked fair queueing (Golestani, 1994): connections that keep requests waiting get equal shares of the cost.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use core::net::SocketAddr;
+
+use super::RequestId;
+use crate::mutants::mutated;
+
+#[derive(Debug)]
+pub(super) struct FairQueue<T> {
+    /// None of them is empty.
+    flows: BTreeMap<SocketAddr, Flow<T>>,
+    /// The flows by `finish`.
+    order: BTreeSet<(u64, SocketAddr)>,
+    virtual_time: u64,
+    pub(super) length: u64,
+    pub(super) cost: u64,
+}
+
+/// The waiting requests of one connection.
+#[derive(Debug)]
+pub(super) struct Flow<T> {
+    /// By number, with their costs.
+    pub(super) requests: BTreeMap<u64, (u64, T)>,
+    pub(super) cost: u64,
+    /// The virtual time of its next turn.
+    finish: u64,
+}
+
+impl<T> Default for FairQueue<T> {
+    fn default() -> Self {
+        Self { flows: BTreeMap::new(), order: BTreeSet::new(), virtual_time: 0, length: 0, cost: 0 }
+    }
+}
+
+impl<T> FairQueue<T> {
+    pub(super) fn flow(&self, connection: SocketAddr) -> Option<&Flow<T>> {
+        self.flows.get(&connection)
+    }
+
+    /// The most cost that is served before this flow is empty.
+    pub(super) fn cost_ahead(&self, flow: &Flow<T>) -> u64 {
+        self.cost.min(flow.cost.saturating_mul(self.flows.len() as u64))
+    }
+
+    pub(super) fn push(&mut self, id: RequestId, cost: u64, request: T) {
+        let flow = self.flows.entry(id.connection).or_insert_with(|| {
+            let finish = self.virtual_time + cost;
+            self.order.insert((finish, id.connection));
+            Flow { requests: BTreeMap::new(), cost: 0, finish }
+        });
+        flow.requests.insert(id.number, (cost, request));
+        flow.cost += cost;
+        (self.length, self.cost) = (self.length + 1, self.cost + cost);
+    }
+
+    /// The oldest request of the flow whose turn it is.
+    pub(super) fn peek(&self) -> Option<(RequestId, &T)> {
+        let (_, connection) = *self.order.first()?;
+        let (&number, (_, request)) = self.flows[&connection].requests.first_key_value()?;
+        Some((RequestId { connection, number }, request))
+    }
+
+    /// Removes a request of the flow whose turn it is, and ends that turn.
+    pub(super) fn serve(&mut self, id: RequestId) -> Option<T> {
+        self.virtual_time = self.flows.get(&id.connection)?.finish;
+        let request = self.remove(id);
+        if mutated!(HeavyClientKeepsTurn) {
+            return request;
+        }
+        if let Some(flow) = self.flows.get_mut(&id.connection) {
+            self.order.remove(&(flow.finish, id.connection));
+            flow.finish += flow.requests.values().next().map_or(0, |(cost, _)| *cost);
+            self.order.insert((flow.finish, id.connection));
+        }
+        request
+    }
+
+    pub(super) fn remove(&mut self, id: RequestId) -> Option<T> {
+        let flow = self.flows.get_mut(&id.connection)?;
+        let (cost, request) = flow.requests.remove(&id.number)?;
+        flow.cost -= cost;
+        (self.length, self.cost) = (self.length - 1, self.cost - cost);
+        if flow.requests.is_empty() {
+            self.order.remove(&(flow.finish, id.connection));
+            self.flows.remove(&id.connection);
+        }
+        Some(request)
+    }
+}

@@ -1,0 +1,33 @@
+//! Load shedding by waiting time. A request can wait in three places, and each has its state machine:
+//!
+//! - [`backlog`]: unread in its connection, if the CPU is the limit.
+//! - [`writes`]: for the `window` of proposals, if a disk, a link or apply is the limit.
+//! - [`lists`]: for its next turn, if it is a large read.
+//!
+//! The last two serve connections in equal shares (`fair_queue`). Times are monotonic.
+
+use core::net::SocketAddr;
+use core::time::Duration;
+
+pub mod backlog;
+mod fair_queue;
+pub mod lists;
+#[cfg(test)]
+mod tests;
+mod window;
+pub mod writes;
+
+/// So many requests may come from a closed loop, whose queue cannot grow any further.
+const CLOSED_LOOP_MAX: u64 = 1_024;
+
+/// Identifies a request. Within a connection, lower numbers are served first.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub struct RequestId {
+    pub connection: SocketAddr,
+    pub number: u64,
+}
+
+/// The longest wait that is accepted in a queue of this length.
+fn wait_max(timeout: Duration, length: u64) -> Duration {
+    if length <= CLOSED_LOOP_MAX { timeout / 2 } else { timeout / 4 }
+}

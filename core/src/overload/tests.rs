@@ -1,0 +1,202 @@
+//! Runs the write queue against a model of a disk with group commit. Times are milliseconds.
+
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use core::net::SocketAddr;
+use core::time::Duration;
+
+use super::RequestId;
+use super::backlog::Backlog;
+use super::lists::{ListTurns, TURNS};
+use super::writes::{Slot, Verdict, Write, WriteQueue};
+
+const LIGHT: u16 = 9;
+const END: u64 = 30_000;
+
+const fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+fn id(client: u16, number: u64) -> RequestId {
+    RequestId { connection: SocketAddr::from(([10, 0, 0, 1], client)), number }
+}
+
+#[derive(Default)]
+struct Model {
+    queue: WriteQueue<u64>,
+    /// By number, until the caller has a response or leaves.
+    open: BTreeMap<u64, Write>,
+    next_batch: Vec<(u64, Slot)>,
+    /// With the end of each.
+    served: Vec<(Write, Duration)>,
+    failed: Vec<Write>,
+}
+
+impl Model {
+    /// `arrivals` gets the time and the open requests. `sync` gets the time and the size of a batch, and returns its
+    /// duration, or `None` to lose it.
+    fn run(timeout: u64, arrivals: impl Fn(u64, u64) -> u64, sync: impl Fn(u64, u64) -> Option<u64>) -> Self {
+        let (mut model, mut number, mut batch, mut synced_at) = (Self::default(), 0, Vec::new(), 0);
+        for now in 0..END {
+            let heavy = (0..arrivals(now, model.open.len() as u64)).map(|index| ((now + index) % 6) as u16);
+            for client in heavy.chain((now % 50 == 0).then_some(LIGHT)) {
+                number += 1;
+                let write = Write { id: id(client, number), bytes: 1_000, arrived: ms(now), timeout: ms(timeout) };
+                model.open.insert(number, write);
+                match model.queue.admit(write, false) {
+                    Some(verdict) => model.on_verdict(number, verdict),
+                    None => model.queue.wait(write, number),
+                }
+            }
+            if synced_at <= now {
+                for (number, slot) in core::mem::replace(&mut batch, core::mem::take(&mut model.next_batch)) {
+                    let Some(write) = model.open.remove(&number) else { continue };
+                    model.served.push((write, ms(now)));
+                    model.queue.on_applied(ms(now), slot);
+                    model.poll(now);
+                }
+                match sync(now, batch.len() as u64).filter(|_| !batch.is_empty()) {
+                    Some(duration) => synced_at = now + duration,
+                    None => batch.clear(),
+                }
+            }
+            model.poll(now);
+        }
+        model
+    }
+
+    fn poll(&mut self, now: u64) {
+        while let Some(write) = self.open.first_entry().filter(|at| at.get().arrived + at.get().timeout <= ms(now)) {
+            self.queue.cancel(write.get().id);
+            self.failed.push(write.remove());
+        }
+        while let Some((number, verdict)) = self.queue.poll(ms(now)) {
+            self.on_verdict(number, verdict);
+        }
+    }
+
+    fn on_verdict(&mut self, number: u64, verdict: Verdict) {
+        match verdict {
+            Verdict::Propose(slot) => self.next_batch.push((number, slot)),
+            Verdict::Reject => self.failed.extend(self.open.remove(&number)),
+        }
+    }
+
+    /// The share of a capacity per second that the last 20 s have used, and the light client's failures among 600.
+    fn check_overload(&self, capacity: u64, case: impl core::fmt::Debug) {
+        let percent = self.served.iter().filter(|(_, at)| ms(10_000) <= *at).count() as u64 * 5 / capacity;
+        let light = self.failed.iter().filter(|write| write.id.connection.port() == LIGHT).count();
+        assert!(70 <= percent && light <= 6, "{case:?}: {percent} % throughput, {light} light failures");
+    }
+
+    /// The arrival of the last request that failed or took longer.
+    fn last_slower_than(&self, millis: u64) -> Option<Duration> {
+        let slow = self.served.iter().filter(|(write, at)| write.arrived + ms(millis) < *at).map(|(write, _)| write);
+        slow.chain(&self.failed).map(|write| write.arrived).max()
+    }
+}
+
+fn rate(now: u64, per_second: u64) -> u64 {
+    (now + 1) * per_second / 1_000 - now * per_second / 1_000
+}
+
+#[test]
+fn overloaded_disk_keeps_its_throughput_and_serves_the_light_client() {
+    for case @ (capacity, factor, fsync) in [(200, 8, 1), (1_000, 2, 1), (1_000, 8, 10), (5_000, 4, 2), (1_000, 4, 50)]
+    {
+        let arrivals = |now, _| rate(now, if now < 3_000 { capacity / 2 } else { factor * capacity });
+        Model::run(2_000, arrivals, |_, size| Some(fsync + size * 1_000 / capacity)).check_overload(capacity, case);
+    }
+}
+
+#[test]
+fn window_follows_a_disk_that_loses_its_bandwidth() {
+    let sync = |now, size| Some(1 + if now < 3_000 { size / 20 } else { size });
+    Model::run(2_000, |now, _| rate(now, 8_000), sync).check_overload(1_000, ());
+}
+
+#[test]
+fn overload_with_a_stall_ends_without_collapse() {
+    for (start, stall) in (2_000..4_000).step_by(130).zip([500, 1_500, 3_000].into_iter().cycle()) {
+        let sync =
+            |now, size| Some(1 + size + if (start..start + stall).contains(&now) { start + stall - now } else { 0 });
+        let mut model = Model::run(2_000, |now, _| rate(now, 4_000), sync);
+        model.failed.retain(|write| ms(start + stall + 2_000) < write.arrived);
+        model.check_overload(1_000, (start, stall));
+    }
+}
+
+#[test]
+fn slow_fsync_without_a_bandwidth_limit_fails_no_write() {
+    for case @ (per_second, fsync, timeout) in
+        [(300, 900, 3_000), (3_000, 900, 7_000), (5_000, 200, 2_000), (5_000, 70, 1_000)]
+    {
+        let model =
+            Model::run(timeout, |now, _| rate(now, per_second), |now, _| Some(if now < 3_000 { 1 } else { fsync }));
+        assert_eq!(model.failed.len(), 0, "{case:?}");
+        assert!(model.last_slower_than(2 * fsync + 5) < Some(ms(3_000 + 10 * fsync)), "{case:?}");
+    }
+}
+
+#[test]
+fn closed_loop_and_burst_see_no_rejection() {
+    let sync = |_, size| Some(2 + size * 2 / 3);
+    assert_eq!(Model::run(2_000, |_, open| 1_000_u64.saturating_sub(open), sync).failed.len(), 0);
+    assert_eq!(Model::run(7_000, |now, _| if now % 10_000 < 500 { 15 } else { 0 }, sync).failed.len(), 0);
+}
+
+#[test]
+fn short_stall_only_delays_writes() {
+    let sync = |now, size| Some(if (3_000..4_500).contains(&now) { 4_500 - now } else { 1 + size / 20 });
+    assert_eq!(Model::run(2_000, |now, _| rate(now, 3_000), sync).failed.len(), 0);
+}
+
+#[test]
+fn latency_is_normal_soon_after_a_long_stall() {
+    let sync = |now, size| Some(if (3_000..13_000).contains(&now) { 13_000 - now } else { 1 + size / 5 });
+    let last = Model::run(2_000, |now, _| rate(now, 4_000), sync).last_slower_than(100);
+    assert!(last < Some(ms(18_000)), "{last:?}");
+}
+
+#[test]
+fn lost_proposals_do_not_block_the_window() {
+    let model = Model::run(7_000, |now, _| rate(now, 3_000), |now, _| (!(3_000..4_000).contains(&now)).then_some(1));
+    assert!(model.last_slower_than(150) < Some(ms(4_000)));
+}
+
+#[test]
+fn low_memory_rejects_only_the_heavy_client() {
+    let mut queue = WriteQueue::default();
+    let write = |client, number| Write { id: id(client, number), bytes: 100, arrived: ms(0), timeout: ms(2_000) };
+    (0..200).for_each(|number| queue.wait(write(u16::from(number < 20), number), ()));
+    let verdicts = [(0, false), (0, true), (1, true)].map(|(client, is_low)| queue.admit(write(client, 200), is_low));
+    assert!(matches!(verdicts, [None, Some(Verdict::Reject), None]));
+}
+
+#[test]
+fn turns_alternate_between_connections_and_prefer_older_reads() {
+    let mut turns = ListTurns::default();
+    let mut enter = |client, number| turns.enter(id(client, number), number).is_some();
+    assert!((0..TURNS as u64).all(|number| enter(0, number)));
+    assert!(![(0, 12), (0, 11), (0, 10), (1, 13)].into_iter().any(|(client, number)| enter(client, number)));
+    assert_eq!(turns.leave(id(0, 11)), None, "a cancelled wait frees no turn");
+    assert_eq!([0, 1, 2, 3].map(|number| turns.leave(id(0, number))), [Some(10), Some(13), Some(12), None]);
+    assert_eq!([20, 21].map(|number| turns.enter(id(0, number), number)), [Some(20), None]);
+}
+
+#[test]
+fn wait_is_the_age_of_the_oldest_ping_since_the_connection_was_drained() {
+    let mut backlog = Backlog::default();
+    let waited = |backlog: &Backlog| backlog.unread(|| ms(1_000)).map(|unread| unread.waited);
+    assert_eq!([0, 49, 50, 60, 300].map(|now| backlog.on_yield(ms(now))), [false, false, true, false, true]);
+    assert_eq!(waited(&backlog), Some(ms(950)));
+    backlog.on_ping_acknowledged();
+    assert_eq!(waited(&backlog), Some(ms(700)));
+    (0..3).for_each(|_| backlog.on_drained());
+    assert_eq!(waited(&backlog), Some(ms(700)));
+    backlog.on_drained();
+    assert_eq!(waited(&backlog), None);
+    assert_eq!((1..1_000).filter(|step| backlog.on_yield(ms(400 * step))).count(), 127);
+    backlog.on_ping_acknowledged();
+    assert_eq!(waited(&backlog), Some(ms(200)));
+}

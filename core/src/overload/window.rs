@@ -1,0 +1,172 @@
+//! Limits the proposals in flight to what completes within a target latency, much as TCP's BBR does.
+//!
+//! A slow fsync or a long round trip is no overload, and needs a larger window, not a smaller one. So the target grows
+//! with the *base latency*, that of a nearly empty pipeline. While requests wait, the pipeline is drained from time to
+//! time to measure it.
+//!
+//! The Raft log is a FIFO queue, so a completion acknowledges all earlier proposals too. One that was lost or abandoned
+//! needs no report. Costs are in bytes.
+
+use core::time::Duration;
+
+use crate::mutants::mutated;
+
+const SIZE_MIN: u64 = 32 << 10;
+/// With less in flight, the pipeline counts as empty.
+const DRAINED: u64 = 4 << 10;
+const QUEUEING_MAX: Duration = Duration::from_millis(100);
+/// Under group commit, a proposal also waits for the syncs in progress on the leader and on a follower.
+const BASE_FACTOR: u32 = 3;
+/// Per round trip.
+const GROWTH_MAX: u64 = 4;
+const DRAIN_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL_MAX: Duration = Duration::from_millis(500);
+
+/// A proposal in flight.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Slot {
+    sent_at: Duration,
+    /// The cost of all proposals up to this one.
+    position: u64,
+    /// The cost that was in flight before it.
+    ahead: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Completion {
+    slot: Slot,
+    at: Duration,
+}
+
+#[derive(Debug, Default)]
+struct Throughput {
+    per_second: u64,
+    /// The start of the current measurement.
+    since: Completion,
+    /// Rises with each measurement that ends with requests waiting, and falls with any other.
+    saturated: u32,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Window {
+    size: u64,
+    sent: u64,
+    last: Completion,
+    /// No proposal in flight is older.
+    oldest: Duration,
+    probe_at: Duration,
+    base: Duration,
+    draining_since: Option<Duration>,
+    drained_at: Duration,
+    throughput: Throughput,
+}
+
+/// `amount * numerator / denominator`
+fn scale(amount: u64, numerator: Duration, denominator: Duration) -> u64 {
+    amount.saturating_mul(numerator.as_micros() as u64) / (denominator.as_micros() as u64).max(1)
+}
+
+impl Window {
+    pub(super) fn target(&self) -> Duration {
+        if mutated!(WindowIgnoresBaseLatency) {
+            return QUEUEING_MAX;
+        }
+        QUEUEING_MAX + BASE_FACTOR * self.base
+    }
+
+    const fn in_flight(&self) -> u64 {
+        self.sent - self.last.slot.position
+    }
+
+    pub(super) fn has_capacity(&self) -> bool {
+        if mutated!(WindowUnbounded) {
+            return true;
+        }
+        self.in_flight() < if self.draining_since.is_some() { DRAINED } else { self.size.max(SIZE_MIN) }
+    }
+
+    /// Whether no proposal is late. A burst then need not wait for the window to grow.
+    pub(super) fn is_on_time(&self, now: Duration) -> bool {
+        self.draining_since.is_none()
+            && self.throughput.saturated == 0
+            && now + QUEUEING_MAX / 2 < self.oldest + self.target()
+    }
+
+    /// Whether to send one more proposal, because all in flight may be lost.
+    pub(super) fn needs_probe(&self, now: Duration) -> bool {
+        self.probe_at <= now
+    }
+
+    /// The time that this cost needs. `None` unless the pipeline is working at its capacity: a stall is no overload.
+    pub(super) fn time_for(&self, now: Duration, cost: u64) -> Option<Duration> {
+        let is_known = 2 <= self.throughput.saturated && now < self.last.at + 4 * self.target();
+        is_known.then(|| Duration::from_millis(cost.saturating_mul(1_000) / self.throughput.per_second.max(1)))
+    }
+
+    /// A request has to wait.
+    pub(super) fn on_blocked(&mut self, now: Duration) {
+        if self.drained_at + DRAIN_INTERVAL_MIN + 3 * self.target() <= now {
+            self.draining_since.get_or_insert(now);
+        }
+    }
+
+    pub(super) fn send(&mut self, now: Duration, cost: u64) -> Slot {
+        let ahead = self.in_flight();
+        if ahead == 0 {
+            self.oldest = now;
+        }
+        self.sent += cost;
+        // Probes add at most 1 MB per second.
+        self.probe_at = now + self.target().min(PROBE_INTERVAL_MAX) + Duration::from_micros(cost);
+        Slot { sent_at: now, position: self.sent, ahead }
+    }
+
+    pub(super) fn on_completed(&mut self, now: Duration, slot: Slot, has_queue: bool) {
+        if slot.position <= self.last.slot.position {
+            return;
+        }
+        (self.last, self.oldest) = (Completion { slot, at: now }, slot.sent_at);
+        let (latency, target) = (now.saturating_sub(slot.sent_at), self.target());
+        self.probe_at = self.probe_at.max(now + target.min(PROBE_INTERVAL_MAX));
+        self.base = self.base.min(latency);
+        // A burst could share this proposal's sync, and so delay it from behind.
+        let is_outlier = target < latency && self.in_flight() <= 2 * self.size.max(SIZE_MIN);
+        let has_drained = self.draining_since.is_some_and(|since| since <= slot.sent_at);
+        if has_drained && slot.ahead < SIZE_MIN || is_outlier && slot.ahead < DRAINED && self.throughput.saturated == 0
+        {
+            self.on_base_latency(now, latency);
+        }
+        if self.draining_since.is_none() {
+            self.measure_throughput(has_queue);
+            let by_latency = scale(slot.ahead, self.target(), latency).min(GROWTH_MAX * slot.ahead);
+            self.size = by_latency.max(scale(self.throughput.per_second, self.target(), Duration::from_secs(1)));
+        }
+    }
+
+    fn on_base_latency(&mut self, now: Duration, latency: Duration) {
+        if self.target() < latency {
+            // Load did not cause this delay, so the earlier throughput still holds.
+            self.throughput.since = self.last;
+            // After a single stall, a large window would let the whole overload in. So measure once more.
+            if 0 < core::mem::take(&mut self.throughput.saturated) {
+                self.draining_since = Some(now);
+                return;
+            }
+        }
+        self.base = latency;
+        if self.draining_since.take().is_some() {
+            self.drained_at = now;
+        }
+    }
+
+    fn measure_throughput(&mut self, has_queue: bool) {
+        let (from, to) = (self.throughput.since, self.last);
+        // Proposals are sent and completed in batches, so either span alone can be too short.
+        let span = to.at.saturating_sub(from.at).max(to.slot.sent_at.saturating_sub(from.slot.sent_at));
+        if 2 * self.target() <= span {
+            let per_second = scale(to.slot.position - from.slot.position, Duration::from_secs(1), span);
+            let saturated = self.throughput.saturated.saturating_add_signed(if has_queue { 1 } else { -1 }).min(3);
+            self.throughput = Throughput { per_second, since: to, saturated };
+        }
+    }
+}

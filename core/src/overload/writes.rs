@@ -1,0 +1,116 @@
+//! Holds writes back while the window of proposals is full, and rejects those that would wait too long.
+//!
+//! Invariant: a rejected write was never proposed.
+
+use core::net::SocketAddr;
+use core::time::Duration;
+
+use super::fair_queue::FairQueue;
+pub use super::window::Slot;
+use super::window::Window;
+use super::{RequestId, wait_max};
+
+/// The fixed cost of a write, in bytes.
+const OVERHEAD: u64 = 1 << 10;
+/// A connection with no more waiting writes is not the cause of a lack of memory.
+const LIGHT_REQUESTS_MAX: usize = 16;
+const SHEDDING_HOLD: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, Debug)]
+pub struct Write {
+    pub id: RequestId,
+    pub bytes: u64,
+    /// When it reached this queue.
+    pub arrived: Duration,
+    /// The time that it had left then.
+    pub timeout: Duration,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum Verdict {
+    Propose(Slot),
+    Reject,
+}
+
+/// `T` wakes a write.
+#[derive(Debug)]
+pub struct WriteQueue<T> {
+    queue: FairQueue<(Write, T)>,
+    window: Window,
+    sheds_until: Duration,
+}
+
+impl<T> Default for WriteQueue<T> {
+    fn default() -> Self {
+        Self { queue: FairQueue::default(), window: Window::default(), sheds_until: Duration::ZERO }
+    }
+}
+
+impl<T> WriteQueue<T> {
+    #[must_use]
+    pub const fn waiting(&self) -> u64 {
+        self.queue.length
+    }
+
+    /// Decides on a new write. Without a verdict, it must [`Self::wait`].
+    pub fn admit(&mut self, write: Write, is_memory_low: bool) -> Option<Verdict> {
+        let now = write.arrived;
+        if self.waiting() == 0 && (self.window.has_capacity() || self.window.is_on_time(now)) {
+            return Some(self.propose(now, write));
+        }
+        self.window.on_blocked(now);
+        let flow = self.queue.flow(write.id.connection)?;
+        // Light clients would otherwise wait for memory, before they reach this queue.
+        let is_heavy = LIGHT_REQUESTS_MAX < flow.requests.len() && self.queue.cost / 2 <= self.queue.cost_ahead(flow);
+        (is_memory_low && is_heavy || self.sheds(now, write.id.connection, write.timeout)).then_some(Verdict::Reject)
+    }
+
+    /// Whether a new write of this connection would wait too long, whatever its size.
+    pub fn sheds(&mut self, now: Duration, connection: SocketAddr, timeout: Duration) -> bool {
+        let Some(flow) = self.queue.flow(connection) else { return false };
+        let limit = wait_max(timeout, self.waiting());
+        // Only a measured wait starts the shedding. The estimate then keeps the queue at a steady length.
+        let is_late = || flow.requests.values().take(1).any(|(_, (oldest, _))| oldest.arrived + limit < now);
+        let sheds = (now < self.sheds_until || is_late())
+            && Some(limit) < self.window.time_for(now, self.queue.cost_ahead(flow));
+        if sheds {
+            self.sheds_until = now + SHEDDING_HOLD;
+        }
+        sheds
+    }
+
+    pub fn wait(&mut self, write: Write, waiter: T) {
+        self.queue.push(write.id, OVERHEAD + write.bytes, (write, waiter));
+    }
+
+    pub fn cancel(&mut self, id: RequestId) {
+        self.queue.remove(id);
+    }
+
+    pub fn on_applied(&mut self, now: Duration, slot: Slot) {
+        self.window.on_completed(now, slot, 0 < self.waiting());
+    }
+
+    /// Returns the next verdict. Call it after [`Self::on_applied`], and periodically while writes wait.
+    pub fn poll(&mut self, now: Duration) -> Option<(T, Verdict)> {
+        let (mut id, (oldest, _)) = self.queue.peek()?;
+        if self.window.has_capacity() {
+            // Under overload the oldest write is always about to time out, and serving it would help no client.
+            let margin = (3 * self.window.target()).min(oldest.timeout / 2);
+            if oldest.arrived + oldest.timeout < now + margin && self.window.time_for(now, 0).is_some() {
+                return self.queue.remove(id).map(|(_, waiter)| (waiter, Verdict::Reject));
+            }
+        } else if self.window.needs_probe(now) {
+            // Only a write whose caller still waits reports its completion.
+            id.number = *self.queue.flow(id.connection)?.requests.last_key_value()?.0;
+        } else {
+            return None;
+        }
+        let (write, waiter) = self.queue.serve(id)?;
+        Some((waiter, self.propose(now, write)))
+    }
+
+    fn propose(&mut self, now: Duration, write: Write) -> Verdict {
+        Verdict::Propose(self.window.send(now, OVERHEAD + write.bytes))
+    }
+}

@@ -1,0 +1,21 @@
+//! The metrics of load shedding.
+
+use detcd_services::request::shedder::{Queue, Shedder};
+
+use super::families::Families;
+
+pub(super) fn add(out: &mut Families, shedder: &Shedder) {
+    let rejections = shedder.rejections();
+    let help = "Requests that were rejected because of overload, by the queue in which they waited.";
+    let mut series = out.counters("etcd_server_requests_shed_total", help);
+    for queue in Queue::ALL {
+        series.count(&[("queue", queue.name())], rejections.totals[queue as usize]);
+    }
+    let help = "Shed requests by client host. A series ends a minute after its last increase.";
+    let mut series = out.counters("etcd_server_client_requests_shed_total", help);
+    for (host, (count, _)) in rejections.hosts {
+        series.count(&[("client", &host.to_string())], count);
+    }
+    let help = "Writes that wait until earlier proposals are applied.";
+    out.gauge("etcd_server_writes_waiting", help, shedder.waiting_writes() as f64);
+}

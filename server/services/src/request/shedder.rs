@@ -1,0 +1,283 @@
+//! Runs the [load shedding policies](detcd_core::overload), and records whose requests they reject.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use detcd_common::status;
+use detcd_core::overload::RequestId;
+use detcd_core::overload::backlog::Unread;
+use detcd_core::overload::lists::{self, ListTurns};
+use detcd_core::overload::writes::{Slot, Verdict, Write, WriteQueue};
+use detcd_io::clock::Instant;
+use detcd_io::coop;
+use detcd_io::handle::{DriverHandle, ProposeError};
+use detcd_io::memory::{Consumer, MemoryBudget};
+use futures_util::future::select;
+use http::HeaderMap;
+use tokio::sync::{Notify, oneshot};
+use tonic::{Request, Status};
+
+use super::timeline::Timeline;
+use super::timeout;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long after a rejection its host is still named. Longer than the usual scrape intervals.
+const REPORT_PERIOD: Duration = Duration::from_mins(1);
+/// The most hosts that are named at once. The heaviest are rejected most often, so they probably come first.
+const HOSTS_MAX: usize = 32;
+const UNKNOWN_CLIENT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+
+/// Where a rejected request has waited.
+#[derive(Clone, Copy, Debug)]
+pub enum Queue {
+    Connection,
+    Writes,
+    Lists,
+}
+
+impl Queue {
+    pub const ALL: [Self; 3] = [Self::Connection, Self::Writes, Self::Lists];
+
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        ["connection", "writes", "lists"][self as usize]
+    }
+}
+
+/// A client's request that may be shed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Sheddable {
+    connection: SocketAddr,
+    deadline: Option<Instant>,
+}
+
+impl Sheddable {
+    pub(crate) fn of<T>(request: &Request<T>) -> Self {
+        let extensions = request.extensions();
+        let deadline = timeout::of(request.metadata().as_ref()).map(|timeout| {
+            let waited = extensions.get::<Unread>().map_or(Duration::ZERO, |unread| unread.waited);
+            extensions.get().map_or_else(Instant::now, Timeline::started) + timeout.saturating_sub(waited)
+        });
+        Self { connection: extensions.get().copied().unwrap_or(UNKNOWN_CLIENT), deadline }
+    }
+}
+
+/// A read that may need several steps.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LargeRead {
+    request: Option<Sheddable>,
+    /// Assigned at its first turn.
+    id: Option<RequestId>,
+}
+
+impl LargeRead {
+    pub(crate) const fn of(request: Option<Sheddable>) -> Self {
+        Self { request, id: None }
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Rejections {
+    /// By [`Queue`].
+    pub totals: [u64; 3],
+    /// The count and the last time, for the hosts with a recent rejection.
+    pub hosts: BTreeMap<IpAddr, (u64, Instant)>,
+}
+
+impl Rejections {
+    fn expire(&mut self, now: Instant) {
+        self.hosts.retain(|_, (_, last)| now < *last + REPORT_PERIOD);
+    }
+}
+
+#[derive(Debug)]
+pub struct Shedder {
+    epoch: Instant,
+    request_timeout: Duration,
+    memory: MemoryBudget,
+    numbers: AtomicU64,
+    writes: Mutex<WriteQueue<oneshot::Sender<Verdict>>>,
+    has_waiting_writes: Notify,
+    /// Saves taking the lock while no write waits.
+    is_polling: AtomicBool,
+    lists: Mutex<ListTurns<oneshot::Sender<()>>>,
+    rejections: Mutex<Rejections>,
+}
+
+/// Leaves a queue even if the request is cancelled.
+struct OnDrop<F: FnMut()>(F);
+
+impl<F: FnMut()> Drop for OnDrop<F> {
+    fn drop(&mut self) {
+        self.0();
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}
+
+impl Shedder {
+    pub(crate) fn new(request_timeout: Duration, memory: MemoryBudget) -> Self {
+        let (numbers, writes, has_waiting_writes, is_polling, lists, rejections) = Default::default();
+        Self {
+            epoch: Instant::now(),
+            request_timeout,
+            memory,
+            numbers,
+            writes,
+            has_waiting_writes,
+            is_polling,
+            lists,
+            rejections,
+        }
+    }
+
+    /// Polls the write queue while it is not empty, because no proposal in flight may ever complete.
+    pub async fn run(self: Arc<Self>, driver: DriverHandle) {
+        while !driver.is_closed() {
+            select(pin!(self.has_waiting_writes.notified()), pin!(driver.stopped())).await;
+            self.is_polling.store(true, Ordering::Relaxed);
+            while 0 < self.waiting_writes() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                self.advance_writes(None);
+            }
+            self.is_polling.store(false, Ordering::Relaxed);
+        }
+    }
+
+    pub fn waiting_writes(&self) -> u64 {
+        lock(&self.writes).waiting()
+    }
+
+    pub fn rejections(&self) -> Rejections {
+        let mut rejections = lock(&self.rejections);
+        rejections.expire(Instant::now());
+        rejections.clone()
+    }
+
+    /// Decides from its headers alone whether to reject a request, and counts that rejection.
+    pub fn sheds(&self, client: SocketAddr, path: &str, headers: &HeaderMap, unread: Option<Unread>) -> bool {
+        if unread.is_none() && !self.is_polling.load(Ordering::Relaxed) {
+            return false;
+        }
+        let is_write = match path.strip_prefix("/etcdserverpb.") {
+            Some("KV/Put" | "KV/Txn" | "KV/DeleteRange" | "Lease/LeaseGrant") => true,
+            Some("KV/Range" | "Lease/LeaseTimeToLive") => false,
+            _ => return false,
+        };
+        let timeout = self.limit(timeout::of(headers));
+        if unread.is_some_and(|unread| unread.is_too_late(timeout)) {
+            self.record(Queue::Connection, client);
+            return true;
+        }
+        let left = timeout.saturating_sub(unread.map_or(Duration::ZERO, |unread| unread.waited));
+        let sheds = is_write && lock(&self.writes).sheds(self.epoch.elapsed(), client, left);
+        if sheds {
+            self.record(Queue::Writes, client);
+        }
+        sheds
+    }
+
+    /// Waits until a write may be proposed. Once it is applied, pass the slot to [`Self::advance_writes`].
+    pub(crate) async fn admit_write(&self, request: Sheddable, bytes: usize) -> Result<Slot, ProposeError> {
+        let (id, now) = (self.new_id(request.connection), Instant::now());
+        let timeout = self.limit(request.deadline.map(|deadline| deadline.saturating_duration_since(now)));
+        let is_memory_low = self.memory.limit(Consumer::Requests) / 16 * 15 < self.memory.used(Consumer::Requests);
+        let verdict = {
+            let write = Write { id, bytes: bytes as u64, arrived: now - self.epoch, timeout };
+            let mut writes = lock(&self.writes);
+            writes.admit(write, is_memory_low).ok_or_else(|| {
+                let (sender, receiver) = oneshot::channel();
+                writes.wait(write, sender);
+                receiver
+            })
+        };
+        let verdict = match verdict {
+            Ok(verdict) => verdict,
+            Err(receiver) => {
+                let _guard = OnDrop(|| lock(&self.writes).cancel(id));
+                self.has_waiting_writes.notify_one();
+                receiver.await.expect("only a verdict or the guard removes a waiter")
+            }
+        };
+        match verdict {
+            Verdict::Propose(slot) => Ok(slot),
+            Verdict::Reject => {
+                self.record(Queue::Writes, id.connection);
+                Err(ProposeError::TooManyRequests)
+            }
+        }
+    }
+
+    pub(crate) fn advance_writes(&self, applied: Option<Slot>) {
+        let (now, mut writes) = (self.epoch.elapsed(), lock(&self.writes));
+        applied.into_iter().for_each(|slot| writes.on_applied(now, slot));
+        while let Some((waiter, verdict)) = writes.poll(now) {
+            let _ = waiter.send(verdict);
+        }
+    }
+
+    /// Yields between two steps of a read. The turn ends before the step, which may block on the disk.
+    pub(crate) async fn next_turn(&self, read: &mut LargeRead) -> Result<(), Status> {
+        let deadline = read.request.and_then(|request| request.deadline).filter(|_| read.id.is_none());
+        let connection = read.request.map_or(UNKNOWN_CLIENT, |request| request.connection);
+        let (id, arrived) = (*read.id.get_or_insert_with(|| self.new_id(connection)), Instant::now());
+        let (sender, receiver) = oneshot::channel();
+        let must_wait = lock(&self.lists).enter(id, sender).is_none();
+        let _guard = OnDrop(|| {
+            let _ = lock(&self.lists).leave(id).map(|next| next.send(()));
+        });
+        if must_wait {
+            let _ = receiver.await;
+            if deadline.is_some_and(|at| lists::is_too_late(arrived.elapsed(), at.saturating_duration_since(arrived))) {
+                self.record(Queue::Lists, connection);
+                return Err(status::from_propose_error(ProposeError::TooManyRequests));
+            }
+        }
+        coop::yield_now().await;
+        Ok(())
+    }
+
+    fn limit(&self, timeout: Option<Duration>) -> Duration {
+        timeout.map_or(self.request_timeout, |timeout| timeout.min(self.request_timeout))
+    }
+
+    fn new_id(&self, connection: SocketAddr) -> RequestId {
+        RequestId { connection, number: self.numbers.fetch_add(1, Ordering::Relaxed) }
+    }
+
+    fn record(&self, queue: Queue, client: SocketAddr) {
+        let (host, now, mut rejections) = (client.ip().to_canonical(), Instant::now(), lock(&self.rejections));
+        rejections.totals[queue as usize] += 1;
+        if let Some((count, last)) = rejections.hosts.get_mut(&host).filter(|(_, last)| now < *last + REPORT_PERIOD) {
+            (*count, *last) = (*count + 1, now);
+            return;
+        }
+        rejections.expire(now);
+        if rejections.hosts.len() < HOSTS_MAX {
+            rejections.hosts.insert(host, (1, now));
+            let hint = "reduce this client's load, or give the members more CPU or faster disks";
+            tracing::warn!(remote = %client, queue = queue.name(), hint, "this member is overloaded; shedding requests");
+        }
+    }
+}
+
+#[cfg(all(test, not(madsim)))]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn named_hosts_are_limited_and_expire() {
+        let shedder = Shedder::new(Duration::MAX, MemoryBudget::default());
+        (0..100).for_each(|host| shedder.record(Queue::Writes, SocketAddr::from(([10, 0, 0, host], 1))));
+        assert_eq!(shedder.rejections().hosts.len(), HOSTS_MAX);
+        tokio::time::advance(REPORT_PERIOD).await;
+        shedder.record(Queue::Lists, UNKNOWN_CLIENT);
+        assert_eq!((shedder.rejections().hosts.len(), shedder.rejections().totals), (1, [0, 100, 1]));
+    }
+}
