@@ -24,7 +24,7 @@ use hyper_util::server::conn::auto;
 use tokio::sync::watch;
 use tower_service::Service as _;
 
-use crate::grpc::authority::AnyAuthority;
+use crate::grpc::input::FilteredInput;
 use crate::grpc::request_reader::STREAM_WINDOW_BYTES;
 use crate::grpc::services::{GrpcServices, is_grpc};
 use crate::grpc::shedding;
@@ -234,7 +234,7 @@ async fn serve_connection(
         Either::Right(handlers.call(request))
     });
     let connection = pin!(
-        builder.serve_connection(TokioIo::new(tokio::io::join(AnyAuthority::new(input), output.clone())), service)
+        builder.serve_connection(TokioIo::new(tokio::io::join(FilteredInput::new(input), output.clone())), service)
     );
     if let Err(error) = ConnectionTask::new(connection, new_streams, output.clone(), shutdown).await {
         tracing::debug!(%error, "client connection failed");

@@ -6,6 +6,8 @@ pub(crate) mod compression;
 pub(crate) mod connections;
 pub(crate) mod deadline;
 mod encoded_path;
+mod frames;
+mod input;
 pub(crate) mod request_reader;
 pub(crate) mod services;
 mod shedding;
