@@ -14,12 +14,16 @@ use crate::mutants::mutated;
 const SIZE_MIN: u64 = 32 << 10;
 /// With less in flight, the pipeline counts as empty.
 const DRAINED: u64 = 4 << 10;
-const QUEUEING_MAX: Duration = Duration::from_millis(100);
+const QUEUEING_MAX: Duration = Duration::from_millis(150);
+/// With no more queueing, the window does not apply. An overload adds several times as much before it shows.
+const ON_TIME_MAX: Duration = Duration::from_millis(50);
+/// Cloud disks and CPU quotas serve in bursts, so the throughput is averaged over about this time.
+const SMOOTHING: Duration = Duration::from_secs(1);
 /// Under group commit, a proposal also waits for the syncs in progress on the leader and on a follower.
 const BASE_FACTOR: u32 = 3;
 /// Per round trip.
 const GROWTH_MAX: u64 = 4;
-const DRAIN_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const DRAIN_INTERVAL_MIN: Duration = Duration::from_secs(2);
 const PROBE_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
 /// A proposal in flight.
@@ -56,6 +60,7 @@ pub(super) struct Window {
     oldest: Duration,
     probe_at: Duration,
     base: Duration,
+    unconfirmed_base: Option<Duration>,
     draining_since: Option<Duration>,
     drained_at: Duration,
     throughput: Throughput,
@@ -89,7 +94,7 @@ impl Window {
     pub(super) fn is_on_time(&self, now: Duration) -> bool {
         self.draining_since.is_none()
             && self.throughput.saturated == 0
-            && now + QUEUEING_MAX / 2 < self.oldest + self.target()
+            && now + QUEUEING_MAX < self.oldest + self.target() + ON_TIME_MAX
     }
 
     /// Whether to send one more proposal, because all in flight may be lost.
@@ -99,7 +104,7 @@ impl Window {
 
     /// The time that this cost needs. `None` unless the pipeline is working at its capacity: a stall is no overload.
     pub(super) fn time_for(&self, now: Duration, cost: u64) -> Option<Duration> {
-        let is_known = 2 <= self.throughput.saturated && now < self.last.at + 4 * self.target();
+        let is_known = 2 <= self.throughput.saturated && now < self.last.at + SMOOTHING + 2 * self.target();
         is_known.then(|| Duration::from_millis(cost.saturating_mul(1_000) / self.throughput.per_second.max(1)))
     }
 
@@ -139,19 +144,25 @@ impl Window {
         if self.draining_since.is_none() {
             self.measure_throughput(has_queue);
             let by_latency = scale(slot.ahead, self.target(), latency).min(GROWTH_MAX * slot.ahead);
-            self.size = by_latency.max(scale(self.throughput.per_second, self.target(), Duration::from_secs(1)));
+            let by_throughput = scale(self.throughput.per_second, self.target(), Duration::from_secs(1));
+            self.size = by_latency.max(by_throughput);
+            if 0 < self.throughput.saturated {
+                self.size = self.size.min(2 * by_throughput);
+            }
         }
     }
 
-    fn on_base_latency(&mut self, now: Duration, latency: Duration) {
+    fn on_base_latency(&mut self, now: Duration, mut latency: Duration) {
+        let unconfirmed = self.unconfirmed_base.take();
         if self.target() < latency {
-            // Load did not cause this delay, so the earlier throughput still holds.
-            self.throughput.since = self.last;
             // After a single stall, a large window would let the whole overload in. So measure once more.
-            if 0 < core::mem::take(&mut self.throughput.saturated) {
-                self.draining_since = Some(now);
+            if 0 < self.throughput.saturated && unconfirmed.is_none() {
+                (self.unconfirmed_base, self.draining_since) = (Some(latency), Some(now));
                 return;
             }
+            latency = latency.min(unconfirmed.unwrap_or(latency));
+            // Load did not cause this delay, so the earlier throughput still holds.
+            self.throughput.since = self.last;
         }
         self.base = latency;
         if self.draining_since.take().is_some() {
@@ -164,7 +175,9 @@ impl Window {
         // Proposals are sent and completed in batches, so either span alone can be too short.
         let span = to.at.saturating_sub(from.at).max(to.slot.sent_at.saturating_sub(from.slot.sent_at));
         if 2 * self.target() <= span {
-            let per_second = scale(to.slot.position - from.slot.position, Duration::from_secs(1), span);
+            let earlier = scale(self.throughput.per_second, SMOOTHING, Duration::from_secs(1));
+            let per_second =
+                scale(earlier + to.slot.position - from.slot.position, Duration::from_secs(1), SMOOTHING + span);
             let saturated = self.throughput.saturated.saturating_add_signed(if has_queue { 1 } else { -1 }).min(3);
             self.throughput = Throughput { per_second, since: to, saturated };
         }

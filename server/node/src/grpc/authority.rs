@@ -46,22 +46,16 @@ impl Block<'_> {
     fn authority(mut self) -> Option<(Range<usize>, Vec<u8>)> {
         loop {
             let start = self.position;
-            let (mask, is_literal) = match self.bytes.get(self.position)? {
-                0x80.. => (0x7f, false),
-                0x40.. => (0x3f, true),
-                0x20.. => (0x1f, false),
-                _ => (0x0f, true),
-            };
+            let (kind, mask) = self.representation()?;
             let index = self.integer(mask)?;
-            if is_literal {
+            if !matches!(kind, Self::INDEXED | Self::SIZE_UPDATE) {
                 let is_authority = if index == 0 { self.string()? == b":authority" } else { index == AUTHORITY_INDEX };
                 if is_authority {
                     let value = self.string()?;
                     return Some((start..self.position, value));
                 }
-                let length = self.integer(0x7f)?;
-                self.position += length;
-            } else if mask == 0x7f && index == AUTHORITY_INDEX {
+                self.raw_string()?;
+            } else if kind == Self::INDEXED && index == AUTHORITY_INDEX {
                 // The static table's value is empty.
                 return Some((start..self.position, Vec::new()));
             }
@@ -103,7 +97,7 @@ mod tests {
         let (mut client, server) = tokio::io::duplex(3);
         // The handle keeps the client open: h2 discards requests when the connection ends.
         let _client = tokio::spawn(async move { (client.write_all(&sent).await, client) });
-        let socket = tokio::io::join(FilteredInput::new(server), tokio::io::sink());
+        let socket = tokio::io::join(FilteredInput::new(server, None), tokio::io::sink());
         let (mut connection, mut seen) = (h2::server::handshake(socket).await.unwrap(), Vec::new());
         while seen.len() < blocks.len() {
             let (request, _) = connection.accept().await.expect("the stream was reset").unwrap();

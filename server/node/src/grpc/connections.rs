@@ -27,7 +27,7 @@ use tower_service::Service as _;
 use crate::grpc::input::FilteredInput;
 use crate::grpc::request_reader::STREAM_WINDOW_BYTES;
 use crate::grpc::services::{GrpcServices, is_grpc};
-use crate::grpc::shedding;
+use crate::grpc::shedding::{self, ClientConnection, FrameShedder};
 use crate::transport::connection_limit::{ConnectionSlot, Listener};
 use crate::transport::http1_head::{HeadMeter, MeteredHeads};
 use crate::transport::sockets::Accepted;
@@ -204,22 +204,20 @@ async fn serve_connection(
     let output = BufferedSocket::new(socket, config.keepalive.client_interval, config.keepalive.permits_idle_pings);
     let builder = connection_builder(new_streams.clone(), config, is_tls);
     let takeover = Takeover::default();
-    let (request_takeover, backlog) = (takeover.clone(), output.clone());
+    let request_takeover = takeover.clone();
+    let shedder = handlers.grpc.as_ref().and_then(|grpc| grpc.shedder.clone());
+    let client = shedder.map(|shedder| ClientConnection { shedder, address: remote_address, socket: output.clone() });
     let header_meter = Arc::<HeadMeter>::default();
     let input = MeteredHeads::new(output.clone(), Arc::clone(&header_meter), handlers.memory.clone(), buffers);
-    let service = service_fn(move |request: Request<Incoming>| {
-        let unread = backlog.unread();
-        if let Some(shedder) = handlers.grpc.as_ref().and_then(|grpc| grpc.shedder.as_ref())
-            && shedder.sheds(remote_address, request.uri().path(), request.headers(), unread)
-        {
+    let input = FilteredInput::new(input, client.clone().map(FrameShedder::new));
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        if client.as_ref().is_some_and(|client| client.sheds_request(&mut request)) {
             return Either::Left(shedding::reject(request.into_body()).map(Ok));
         }
         let is_http1 = request.version() < Version::HTTP_2;
         let mut request = request.map(|body| if is_http1 { header_meter.on_request(body) } else { Body::new(body) });
         if is_http1 {
             request.extensions_mut().insert(request_takeover.clone());
-        } else if let Some(unread) = unread {
-            request.extensions_mut().insert(unread);
         }
         request.extensions_mut().insert(remote_address);
         if handlers.active_diverter().is_some() && RECONNECT_INTERVAL <= accepted_at.elapsed() {
@@ -233,9 +231,7 @@ async fn serve_connection(
         }
         Either::Right(handlers.call(request))
     });
-    let connection = pin!(
-        builder.serve_connection(TokioIo::new(tokio::io::join(FilteredInput::new(input), output.clone())), service)
-    );
+    let connection = pin!(builder.serve_connection(TokioIo::new(tokio::io::join(input, output.clone())), service));
     if let Err(error) = ConnectionTask::new(connection, new_streams, output.clone(), shutdown).await {
         tracing::debug!(%error, "client connection failed");
     } else if output.enable_flush().await.is_ok()

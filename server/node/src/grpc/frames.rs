@@ -6,7 +6,12 @@ pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub(super) const FRAME_HEAD_BYTES: usize = 9;
 /// The default `SETTINGS_MAX_FRAME_SIZE`. h2 closes the connection on a larger frame.
 pub(super) const FRAME_BYTES_MAX: usize = 16 << 10;
+pub(super) const DATA: u8 = 0;
 pub(super) const HEADERS: u8 = 1;
+pub(super) const RST_STREAM: u8 = 3;
+pub(super) const WINDOW_UPDATE: u8 = 8;
+pub(super) const END_STREAM: u8 = 0x1;
+pub(super) const END_HEADERS: u8 = 0x4;
 pub(super) const PADDED: u8 = 0x8;
 pub(super) const PRIORITY: u8 = 0x20;
 pub(super) const PRIORITY_BYTES: usize = 5;
@@ -14,22 +19,42 @@ pub(super) const HUFFMAN: u8 = 0x80;
 /// Marks a literal field that is added to the dynamic table.
 pub(super) const INDEXING: u8 = 0x40;
 
-#[cfg(test)]
 pub(super) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
 /// The prefix of a Huffman-coded string (RFC 7541, sections 5.1 and 5.2).
 pub(super) fn huffman_length(length: usize) -> Vec<u8> {
-    let mut bytes = vec![HUFFMAN | length.min(0x7f) as u8];
-    if let Some(mut rest) = length.checked_sub(0x7f) {
+    let mut bytes = Vec::new();
+    integer(&mut bytes, HUFFMAN, 0x7f, length);
+    bytes
+}
+
+pub(super) fn integer(out: &mut Vec<u8>, high_bits: u8, mask: u8, value: usize) {
+    out.push(high_bits | value.min(mask.into()) as u8);
+    if let Some(mut rest) = value.checked_sub(mask.into()) {
         while 0x80 <= rest {
-            bytes.push(0x80 | rest as u8);
+            out.push(0x80 | rest as u8);
             rest >>= 7;
         }
-        bytes.push(rest as u8);
+        out.push(rest as u8);
     }
-    bytes
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct FrameHead {
+    pub(super) length: usize,
+    pub(super) kind: u8,
+    pub(super) flags: u8,
+    pub(super) stream: u32,
+}
+
+impl FrameHead {
+    pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
+        let &[a, b, c, kind, flags, stream @ ..] = bytes.first_chunk::<FRAME_HEAD_BYTES>()?;
+        let stream = u32::from_be_bytes(stream) & u32::MAX >> 1;
+        Some(Self { length: u32::from_be_bytes([0, a, b, c]) as usize, kind, flags, stream })
+    }
 }
 
 /// A cursor in an HPACK block.
@@ -39,6 +64,9 @@ pub(super) struct Block<'a> {
 }
 
 impl<'a> Block<'a> {
+    pub(super) const INDEXED: u8 = 0x80;
+    pub(super) const SIZE_UPDATE: u8 = 0x20;
+
     /// The block of a HEADERS frame. Positions count from the start of the frame.
     pub(super) fn of(frame: &'a [u8]) -> Option<Self> {
         let flags = frame[4];
@@ -52,6 +80,21 @@ impl<'a> Block<'a> {
             start += PRIORITY_BYTES;
         }
         Some(Self { bytes: &frame[..end], position: start })
+    }
+
+    /// The bits that identify the next representation, and the mask of its integer (RFC 7541, section 6).
+    pub(super) fn representation(&self) -> Option<(u8, u8)> {
+        let byte = self.bytes.get(self.position)?;
+        let mask = 0x7f >> byte.leading_zeros().min(3);
+        Some((byte & !mask, mask))
+    }
+
+    /// A string with its prefix, undecoded.
+    pub(super) fn raw_string(&mut self) -> Option<&'a [u8]> {
+        let start = self.position;
+        let length = self.integer(0x7f)?;
+        self.position += length;
+        self.bytes.get(start..self.position)
     }
 
     fn byte(&mut self) -> Option<u8> {

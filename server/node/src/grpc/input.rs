@@ -11,17 +11,18 @@ use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, ReadBuf};
 
 use super::authority::with_valid_authority;
-use super::frames::{FRAME_BYTES_MAX, FRAME_HEAD_BYTES, HEADERS, PREFACE};
+use super::frames::{FRAME_BYTES_MAX, FRAME_HEAD_BYTES, FrameHead, HEADERS, PREFACE};
+use super::shedding::FrameShedder;
 
-/// The read half of a socket, with invalid authorities replaced.
+/// The read half of a socket, with invalid authorities replaced and shed requests removed.
 pub(super) struct FilteredInput<S> {
     socket: S,
     filter: Filter,
 }
 
 impl<S> FilteredInput<S> {
-    pub(super) fn new(socket: S) -> Self {
-        Self { socket, filter: Filter::default() }
+    pub(super) fn new(socket: S, shedder: Option<FrameShedder>) -> Self {
+        Self { socket, filter: Filter { shedder, ..Filter::default() } }
     }
 }
 
@@ -31,6 +32,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for FilteredInput<S> {
         while filter.output.is_empty() {
             if filter.state == State::Off {
                 return Pin::new(socket).poll_read(context, buffer);
+            }
+            if filter.state == State::Failed {
+                return Poll::Ready(Err(io::Error::other(
+                    "cannot translate a header block that follows shed requests",
+                )));
             }
             let filled = buffer.filled().len();
             ready!(Pin::new(&mut *socket).poll_read(context, buffer))?;
@@ -60,6 +66,9 @@ enum State {
     FrameStart,
     /// Inside a frame other than HEADERS, with this many bytes left.
     Skipping(usize),
+    /// The same for a frame that h2 does not get.
+    Dropping(usize),
+    Failed,
     /// The connection is not HTTP/2.
     Off,
 }
@@ -70,55 +79,70 @@ struct Filter {
     state: State,
     input: BytesMut,
     output: BytesMut,
+    shedder: Option<FrameShedder>,
 }
 
 impl Filter {
     /// Returns how many leading bytes the caller passes on itself. The rest follows in `output`, which must be empty.
     fn push(&mut self, bytes: &[u8]) -> usize {
-        let mut unchanged = 0;
-        while self.input.is_empty()
-            && let Some((count, None)) = self.state.advance(&bytes[unchanged..])
-        {
-            unchanged += count;
+        let mut buffered = std::mem::take(&mut self.input);
+        let (mut unchanged, mut is_copying) = (0, !buffered.is_empty());
+        if is_copying {
+            buffered.extend_from_slice(bytes);
         }
-        self.input.extend_from_slice(&bytes[unchanged..]);
-        while let Some((count, replaced)) = self.state.advance(&self.input) {
-            self.output.extend_from_slice(replaced.as_deref().unwrap_or_else(|| &self.input[..count]));
-            self.input.advance(count);
+        let mut rest = if is_copying { &buffered } else { bytes };
+        while let Some((count, replaced)) = self.advance(rest) {
+            is_copying |= replaced.is_some();
+            match is_copying {
+                true => self.output.extend_from_slice(replaced.as_deref().unwrap_or_else(|| &rest[..count])),
+                false => unchanged += count,
+            }
+            rest = &rest[count..];
         }
-        if self.input.is_empty() {
-            self.input = BytesMut::new();
-        }
+        self.input = if rest.len() == buffered.len() { buffered } else { rest.into() };
+        self.shedder.iter_mut().for_each(FrameShedder::flush);
         unchanged
     }
-}
 
-impl State {
-    /// Returns the number of bytes consumed and their replacement, or `None` if it needs more bytes. A replacement does
-    /// not change the state.
+    /// Returns the number of bytes consumed and their replacement, or `None` if it needs more bytes.
     fn advance(&mut self, bytes: &[u8]) -> Option<(usize, Option<Vec<u8>>)> {
         bytes.first()?;
-        let remaining = match *self {
-            Self::Preface if bytes.starts_with(PREFACE) => PREFACE.len(),
-            Self::Preface if PREFACE.starts_with(bytes) => return None,
-            Self::Preface | Self::Off => {
-                *self = Self::Off;
+        let (remaining, drops) = match self.state {
+            State::Preface if bytes.starts_with(PREFACE) => (PREFACE.len(), false),
+            State::Preface if PREFACE.starts_with(bytes) => return None,
+            State::Preface | State::Off => {
+                self.state = State::Off;
                 return Some((bytes.len(), None));
             }
-            Self::Skipping(remaining) => remaining,
-            Self::FrameStart => {
-                let &[a, b, c, kind] = bytes.first_chunk()?;
-                let length = u32::from_be_bytes([0, a, b, c]) as usize;
-                if kind == HEADERS && length <= FRAME_BYTES_MAX {
-                    let frame = bytes.get(..FRAME_HEAD_BYTES + length)?;
-                    return Some((frame.len(), with_valid_authority(frame)));
+            State::Failed => return None,
+            State::Skipping(remaining) => (remaining, false),
+            State::Dropping(remaining) => (remaining, true),
+            State::FrameStart => {
+                let head = FrameHead::parse(bytes)?;
+                let (total, is_valid) = (FRAME_HEAD_BYTES + head.length, head.length <= FRAME_BYTES_MAX);
+                if is_valid && head.kind == HEADERS {
+                    return Some((total, self.replace_headers(head, bytes.get(..total)?)));
                 }
-                FRAME_HEAD_BYTES + length
+                (total, is_valid && self.shedder.as_mut().is_some_and(|shedder| shedder.drops(head)))
             }
         };
         let count = remaining.min(bytes.len());
-        *self = if count == remaining { Self::FrameStart } else { Self::Skipping(remaining - count) };
-        Some((count, None))
+        self.state = match remaining - count {
+            0 => State::FrameStart,
+            left if drops => State::Dropping(left),
+            left => State::Skipping(left),
+        };
+        Some((count, drops.then(Vec::new)))
+    }
+
+    fn replace_headers(&mut self, head: FrameHead, frame: &[u8]) -> Option<Vec<u8>> {
+        let valid = with_valid_authority(frame);
+        let Some(shedder) = &mut self.shedder else { return valid };
+        let replaced = shedder.on_headers(head, valid.as_deref().unwrap_or(frame)).unwrap_or_else(|_| {
+            self.state = State::Failed;
+            Some(Vec::new())
+        });
+        replaced.or(valid)
     }
 }
 

@@ -7,6 +7,7 @@ pub(crate) mod connections;
 pub(crate) mod deadline;
 mod encoded_path;
 mod frames;
+mod header_table;
 mod input;
 pub(crate) mod request_reader;
 pub(crate) mod services;

@@ -1,23 +1,174 @@
-//! The response to a request that is shed on its headers.
+//! Rejects the requests that are shed on their headers. They skip the memory budget and the gRPC metrics.
 //!
-//! The CPU may be the limit, so this skips decoding, the memory budget and the gRPC metrics.
+//! In h2 and hyper, a rejection costs two fifths of a put. So most are answered here, before h2 reads their frames.
+//!
+//! Gain: in `make overload-drill`, a member at twice its CPU's capacity serves four times as many requests.
 
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
-use axum::http::{HeaderValue, Response};
+use axum::http::{HeaderValue, Request, Response};
 use detcd_common::status;
 use detcd_io::handle::ProposeError;
+use detcd_services::request::shedder::{Method, Shedder};
+use detcd_services::request::timeout;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use tonic::Status;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+use super::frames::{DATA, END_HEADERS, END_STREAM, FrameHead, HEADERS, RST_STREAM, WINDOW_UPDATE, frame};
+use super::header_table::HeaderTable;
+use crate::transport::write_buffer::BufferedSocket;
 
-/// Discards the rest of the body first. h2 would reset the stream otherwise, and closes a connection that keeps sending
-/// on such streams.
+#[cfg(test)]
+mod tests;
+
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// A trailers-only response that does not touch the dynamic table. It starts with status 200 and the content type.
+const REJECTION: &[u8] =
+    b"\x88\x0f\x10\x10application/grpc\0\x0bgrpc-status\x012\0\x0cgrpc-message\x1detcdserver: too many requests";
+const NO_ERROR: [u8; 4] = [0; 4];
+/// Shed streams on which more data may arrive.
+const STREAMS_MAX: usize = 1_024;
+
+/// One connection's policy and output.
+pub(super) trait Host: Send {
+    /// A cheap check that precedes [`Self::sheds`].
+    fn may_shed(&self) -> bool;
+    fn sheds(&self, method: Method, timeout: Option<Duration>) -> bool;
+    fn send(&self, frames: &[u8]);
+}
+
+#[derive(Clone)]
+pub(super) struct ClientConnection {
+    pub(super) shedder: Arc<Shedder>,
+    pub(super) address: SocketAddr,
+    pub(super) socket: BufferedSocket,
+}
+
+impl ClientConnection {
+    /// Decides on a request that h2 has read. If it is served, it learns how long it has waited.
+    pub(super) fn sheds_request(&self, request: &mut Request<Incoming>) -> bool {
+        let Some(method) = self.may_shed().then(|| Method::of(request.uri().path().as_bytes())).flatten() else {
+            return false;
+        };
+        self.socket.unread().map(|unread| request.extensions_mut().insert(unread));
+        self.sheds(method, timeout::of(request.headers()))
+    }
+}
+
+impl Host for ClientConnection {
+    fn may_shed(&self) -> bool {
+        self.shedder.has_waiting_writes() || self.socket.unread().is_some()
+    }
+
+    fn sheds(&self, method: Method, timeout: Option<Duration>) -> bool {
+        self.shedder.sheds(self.address, method, timeout, self.socket.unread())
+    }
+
+    fn send(&self, frames: &[u8]) {
+        self.socket.insert_frames(frames);
+    }
+}
+
+/// A header block is malformed or spans frames, while h2's table differs from the client's.
+pub(super) struct Untranslatable;
+
+pub(super) struct FrameShedder {
+    host: Box<dyn Host>,
+    /// `None` after a block that could not be followed.
+    table: Option<HeaderTable>,
+    /// Whether each shed stream has its response. That waits for the first data, which usually ends the stream.
+    streams: BTreeMap<u32, bool>,
+    last_passed: u32,
+    last_shed: u32,
+    dropped_data_bytes: u32,
+    output: Vec<u8>,
+}
+
+impl FrameShedder {
+    pub(super) fn new(host: impl Host + 'static) -> Self {
+        let (streams, last_passed, last_shed, dropped_data_bytes, output) = Default::default();
+        let table = Some(HeaderTable::default());
+        Self { host: Box::new(host), table, streams, last_passed, last_shed, dropped_data_bytes, output }
+    }
+
+    /// Returns what h2 gets in place of the frame, if that differs.
+    pub(super) fn on_headers(&mut self, frame: FrameHead, bytes: &[u8]) -> Result<Option<Vec<u8>>, Untranslatable> {
+        let is_new = self.last_passed.max(self.last_shed) < frame.stream && frame.flags & END_STREAM == 0;
+        let may_shed = is_new && self.host.may_shed() && self.make_space();
+        let mut translated = None;
+        if let Some(table) = &mut self.table {
+            let needs_translation = table.needs_translation();
+            match table.read(bytes, may_shed).filter(|_| frame.flags & END_HEADERS != 0) {
+                None if needs_translation => return Err(Untranslatable),
+                None => self.table = None,
+                Some(head) => {
+                    let method = head.method.filter(|_| may_shed && !head.must_pass);
+                    if method.is_some_and(|method| self.host.sheds(method, head.timeout())) {
+                        table.withhold(&head);
+                        self.last_shed = frame.stream;
+                        self.streams.insert(frame.stream, false);
+                        return Ok(Some(Vec::new()));
+                    }
+                    translated = head.translated;
+                }
+            }
+        }
+        self.last_passed = self.last_passed.max(frame.stream);
+        Ok(translated)
+    }
+
+    /// A client does not say when it stops sending on a stream that was reset. h2 handles any later frame.
+    fn make_space(&mut self) -> bool {
+        self.streams.len() < STREAMS_MAX
+            || self.streams.first_entry().is_some_and(|oldest| *oldest.get() && oldest.remove())
+    }
+
+    /// Whether to withhold a frame other than HEADERS.
+    pub(super) fn drops(&mut self, head: FrameHead) -> bool {
+        let FrameHead { length, kind, flags, stream } = head;
+        let state = self.streams.get_mut(&stream);
+        // h2 ignores a frame of a stream that it takes for closed, but not of one that it takes for idle.
+        if state.is_none() && !(self.last_passed + 1..=self.last_shed).contains(&stream) {
+            return false;
+        }
+        let has_ended = kind == RST_STREAM || kind == DATA && flags & END_STREAM != 0;
+        if kind == DATA {
+            self.dropped_data_bytes = self.dropped_data_bytes.saturating_add(length as u32);
+            if state.is_some_and(|is_answered| !std::mem::replace(is_answered, true)) {
+                self.output.extend(frame(HEADERS, END_HEADERS | END_STREAM, stream, REJECTION));
+                if !has_ended {
+                    // Stops the upload (RFC 9113, section 8.1).
+                    self.output.extend(frame(RST_STREAM, 0, stream, &NO_ERROR));
+                }
+            }
+        }
+        if has_ended {
+            self.streams.remove(&stream);
+        }
+        true
+    }
+
+    /// Sends the responses to one read, and returns its share of the connection's flow-control window.
+    pub(super) fn flush(&mut self) {
+        if 0 < self.dropped_data_bytes {
+            let increment = std::mem::take(&mut self.dropped_data_bytes);
+            self.output.extend(frame(WINDOW_UPDATE, 0, 0, &increment.to_be_bytes()));
+        }
+        if !self.output.is_empty() {
+            self.host.send(&std::mem::take(&mut self.output));
+        }
+    }
+}
+
+/// Rejects a request that h2 has read. The body is discarded first: h2 would otherwise reset the stream, and it closes a
+/// connection that keeps sending on such streams.
 pub(super) async fn reject(mut body: Incoming) -> Response<Body> {
     let _ = tokio::time::timeout(DRAIN_TIMEOUT, async { while let Some(Ok(_)) = body.frame().await {} }).await;
     let (code, message) = status::propose_error(ProposeError::TooManyRequests);

@@ -24,6 +24,7 @@ use crate::transport::pings::PingEnforcer;
 use crate::transport::sockets::Connection;
 
 const BUFFER_BYTES_MAX: usize = 64 * 1024;
+const INSERTED_BYTES_MAX: usize = 4 * BUFFER_BYTES_MAX;
 /// The input of one poll, in which each request counts as [`REQUEST_BYTES`] more.
 const READ_BYTES_MAX: u64 = 96 << 10;
 const REQUEST_BYTES: u64 = 1 << 10;
@@ -42,6 +43,8 @@ pub(crate) struct BufferedSocket {
 struct Shared {
     socket: Connection,
     buffer: BytesMut,
+    /// Frames that are not from h2. They join `buffer` between two of h2's frames.
+    inserted: Vec<u8>,
     pings: PingEnforcer,
     /// Whether the client was sent a GOAWAY for pinging too often.
     goaway_sent: bool,
@@ -64,6 +67,7 @@ impl BufferedSocket {
             goaway_sent: false,
             flush_enabled: false,
             read_bytes: 0,
+            inserted: Vec::new(),
             opened: Instant::now(),
         };
         Self { shared: Arc::new(Mutex::new(shared)), streams: Arc::default() }
@@ -80,6 +84,11 @@ impl BufferedSocket {
         shared.pings.backlog.unread(|| shared.opened.elapsed())
     }
 
+    /// Queues whole frames. Reading pauses while the client does not take them.
+    pub(crate) fn insert_frames(&self, frames: &[u8]) {
+        self.lock().inserted.extend(frames);
+    }
+
     /// Ends a poll. Returns whether reading had reached its limit, in which case no wakeup is registered for it.
     pub(crate) fn resume_reading(&self) -> bool {
         let mut shared = self.lock();
@@ -89,7 +98,7 @@ impl BufferedSocket {
         shared.read_bytes = 0;
         let now = shared.opened.elapsed();
         if let Some(ping) = shared.pings.on_yield(now) {
-            shared.buffer.extend_from_slice(ping);
+            shared.inserted.extend(ping);
         }
         true
     }
@@ -134,7 +143,14 @@ impl BufferedSocket {
 
 impl Shared {
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.buffer.is_empty() {
+        loop {
+            if self.buffer.len() < BUFFER_BYTES_MAX && !self.goaway_sent && self.pings.is_between_sent_frames() {
+                self.pings.on_sent(&self.inserted);
+                self.buffer.extend_from_slice(&std::mem::take(&mut self.inserted));
+            }
+            if self.buffer.is_empty() {
+                break;
+            }
             match ready!(Pin::new(&mut self.socket).poll_write(context, &self.buffer)) {
                 Ok(0) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 Ok(sent) => self.buffer.advance(sent),
@@ -154,6 +170,13 @@ impl AsyncRead for BufferedSocket {
         if !shared.goaway_sent {
             if READ_BYTES_MAX <= shared.read_bytes && !shared.flush_enabled {
                 return Poll::Pending;
+            }
+            if BUFFER_BYTES_MAX < shared.inserted.len() {
+                ready!(shared.poll_send(context))?;
+                // One of h2's frames is incomplete, so nothing could be inserted.
+                if INSERTED_BYTES_MAX < shared.inserted.len() {
+                    return Poll::Ready(Err(io::Error::other("the client does not read its responses")));
+                }
             }
             let (before, requests) = (read_buf.filled().len(), shared.pings.backlog.requests());
             if Pin::new(&mut shared.socket).poll_read(context, read_buf)?.is_pending() {

@@ -17,7 +17,6 @@ use detcd_io::coop;
 use detcd_io::handle::{DriverHandle, ProposeError};
 use detcd_io::memory::{Consumer, MemoryBudget};
 use futures_util::future::select;
-use http::HeaderMap;
 use tokio::sync::{Notify, oneshot};
 use tonic::{Request, Status};
 
@@ -45,6 +44,25 @@ impl Queue {
     #[must_use]
     pub const fn name(self) -> &'static str {
         ["connection", "writes", "lists"][self as usize]
+    }
+}
+
+/// The methods that can be shed before their message is read.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Method {
+    Read,
+    /// Includes all transactions.
+    Write,
+}
+
+impl Method {
+    #[must_use]
+    pub fn of(path: &[u8]) -> Option<Self> {
+        match path.strip_prefix(b"/etcdserverpb.")? {
+            b"KV/Put" | b"KV/Txn" | b"KV/DeleteRange" | b"Lease/LeaseGrant" => Some(Self::Write),
+            b"KV/Range" | b"Lease/LeaseTimeToLive" => Some(Self::Read),
+            _ => None,
+        }
     }
 }
 
@@ -101,8 +119,7 @@ pub struct Shedder {
     memory: MemoryBudget,
     numbers: AtomicU64,
     writes: Mutex<WriteQueue<oneshot::Sender<Verdict>>>,
-    has_waiting_writes: Notify,
-    /// Saves taking the lock while no write waits.
+    poll_wakeup: Notify,
     is_polling: AtomicBool,
     lists: Mutex<ListTurns<oneshot::Sender<()>>>,
     rejections: Mutex<Rejections>,
@@ -123,14 +140,14 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Shedder {
     pub(crate) fn new(request_timeout: Duration, memory: MemoryBudget) -> Self {
-        let (numbers, writes, has_waiting_writes, is_polling, lists, rejections) = Default::default();
+        let (numbers, writes, poll_wakeup, is_polling, lists, rejections) = Default::default();
         Self {
             epoch: Instant::now(),
             request_timeout,
             memory,
             numbers,
             writes,
-            has_waiting_writes,
+            poll_wakeup,
             is_polling,
             lists,
             rejections,
@@ -140,7 +157,7 @@ impl Shedder {
     /// Polls the write queue while it is not empty, because no proposal in flight may ever complete.
     pub async fn run(self: Arc<Self>, driver: DriverHandle) {
         while !driver.is_closed() {
-            select(pin!(self.has_waiting_writes.notified()), pin!(driver.stopped())).await;
+            select(pin!(self.poll_wakeup.notified()), pin!(driver.stopped())).await;
             self.is_polling.store(true, Ordering::Relaxed);
             while 0 < self.waiting_writes() {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -148,6 +165,11 @@ impl Shedder {
             }
             self.is_polling.store(false, Ordering::Relaxed);
         }
+    }
+
+    /// Takes no lock, and may be out of date.
+    pub fn has_waiting_writes(&self) -> bool {
+        self.is_polling.load(Ordering::Relaxed)
     }
 
     pub fn waiting_writes(&self) -> u64 {
@@ -161,22 +183,14 @@ impl Shedder {
     }
 
     /// Decides from its headers alone whether to reject a request, and counts that rejection.
-    pub fn sheds(&self, client: SocketAddr, path: &str, headers: &HeaderMap, unread: Option<Unread>) -> bool {
-        if unread.is_none() && !self.is_polling.load(Ordering::Relaxed) {
-            return false;
-        }
-        let is_write = match path.strip_prefix("/etcdserverpb.") {
-            Some("KV/Put" | "KV/Txn" | "KV/DeleteRange" | "Lease/LeaseGrant") => true,
-            Some("KV/Range" | "Lease/LeaseTimeToLive") => false,
-            _ => return false,
-        };
-        let timeout = self.limit(timeout::of(headers));
+    pub fn sheds(&self, client: SocketAddr, method: Method, timeout: Option<Duration>, unread: Option<Unread>) -> bool {
+        let timeout = self.limit(timeout);
         if unread.is_some_and(|unread| unread.is_too_late(timeout)) {
             self.record(Queue::Connection, client);
             return true;
         }
         let left = timeout.saturating_sub(unread.map_or(Duration::ZERO, |unread| unread.waited));
-        let sheds = is_write && lock(&self.writes).sheds(self.epoch.elapsed(), client, left);
+        let sheds = method == Method::Write && lock(&self.writes).sheds(self.epoch.elapsed(), client, left);
         if sheds {
             self.record(Queue::Writes, client);
         }
@@ -201,7 +215,7 @@ impl Shedder {
             Ok(verdict) => verdict,
             Err(receiver) => {
                 let _guard = OnDrop(|| lock(&self.writes).cancel(id));
-                self.has_waiting_writes.notify_one();
+                self.poll_wakeup.notify_one();
                 receiver.await.expect("only a verdict or the guard removes a waiter")
             }
         };
