@@ -14,6 +14,7 @@ use detcd_proto::etcdserverpb as pb;
 use detcd_services::context::ServerContext;
 use futures_util::future::join_all;
 use madsim::runtime::Handle;
+use madsim::task::JoinHandle;
 use pb::kv_server::Kv as _;
 use tonic::Request;
 
@@ -40,9 +41,9 @@ const HANG_MILLIS: u64 = 3_600_000;
 /// The time to react to one sick member. A second may become the next leader, and gets as much again.
 const GRACE: Duration = Duration::from_secs(5);
 const OBSERVED: Duration = Duration::from_secs(7);
-const DEADLINE: Duration = Duration::from_secs(2);
+pub(super) const DEADLINE: Duration = Duration::from_secs(2);
 const FAST_FAILOVER_MAX: Duration = Duration::from_millis(700);
-const TTL_SECONDS: u64 = 10;
+pub(super) const TTL_SECONDS: u64 = 10;
 const CLIENTS: u8 = 3;
 
 /// Durations are milliseconds.
@@ -106,15 +107,15 @@ impl Scenario {
     }
 }
 
-struct Run {
-    cluster: Cluster,
-    context: Arc<ClientContext>,
+pub(super) struct Run {
+    pub(super) cluster: Cluster,
+    pub(super) context: Arc<ClientContext>,
     rng: Entropy,
     size: usize,
     /// At the start.
     leader: usize,
     clients: Vec<Arc<BalancedClient>>,
-    samples: Arc<Mutex<Vec<Sample>>>,
+    pub(super) samples: Arc<Mutex<Vec<Sample>>>,
 }
 
 fn options(seed: u64, members: usize) -> Options {
@@ -144,16 +145,9 @@ pub fn describe(seed: u64) -> String {
 /// An invariant was violated.
 pub fn run_scenario(seed: u64, mutant: Option<Mutant>, output: TraceOutput) -> Result<(), Violation> {
     let (size, scenario, rng) = draw(seed);
-    let (options, description) = (options(seed, size), describe(seed));
+    let description = describe(seed);
     let result = run_on_thread(seed, move || async move {
-        let (trace, recorder) = (Trace::new(output), Recorder::default());
-        let mut cluster = Cluster::new(&options, mutant, &trace, &recorder);
-        let context = client_context(&options, &cluster.worlds, &trace, &recorder);
-        cluster.recover().await?;
-        cluster.net.end_silent_exits();
-        let leader = cluster.ledger.leader().expect("the cluster has recovered");
-        let mut run = Run { cluster, context, rng, size, leader, clients: Vec::new(), samples: Arc::default() };
-        run.clients = (0..CLIENTS).map(|host| run.client(host, (0..size).collect())).collect();
+        let mut run = Run::start(seed, size, rng, mutant, output).await?;
         match scenario {
             Scenario::Minority(sick) => run.with_sick_minority(&sick).await,
             Scenario::AllDisksSlow(millis) => run.with_all_disks_slow(millis).await,
@@ -172,8 +166,47 @@ pub fn run_scenario(seed: u64, mutant: Option<Mutant>, output: TraceOutput) -> R
     result?.map_err(|violation| Violation::new(violation.invariant, format!("{description}: {violation}")))
 }
 
+type LeaseHolder = JoinHandle<Result<RenewalOracle, Violation>>;
+/// When a watch got each revision from 2 on.
+type Arrivals = Arc<Mutex<Vec<Duration>>>;
+
 impl Run {
-    fn client(&self, host: u8, slots: Vec<usize>) -> Arc<BalancedClient> {
+    pub(super) async fn start(
+        seed: u64,
+        size: usize,
+        rng: Entropy,
+        mutant: Option<Mutant>,
+        output: TraceOutput,
+    ) -> Result<Self, Violation> {
+        let options = options(seed, size);
+        let (trace, recorder) = (Trace::new(output), Recorder::default());
+        let mut cluster = Cluster::new(&options, mutant, &trace, &recorder);
+        let context = client_context(&options, &cluster.worlds, &trace, &recorder);
+        cluster.recover().await?;
+        cluster.net.end_silent_exits();
+        let leader = cluster.ledger.leader().expect("the cluster has recovered");
+        let mut run = Self { cluster, context, rng, size, leader, clients: Vec::new(), samples: Arc::default() };
+        run.clients = (0..CLIENTS).map(|host| run.client(host, (0..size).collect())).collect();
+        Ok(run)
+    }
+
+    pub(super) async fn hold_leases_and_watches(&self, ttl: Duration) -> (Vec<LeaseHolder>, Vec<Arrivals>) {
+        let (node, mut holders, mut watches) =
+            (Handle::current().create_node().name("outside").build(), Vec::new(), Vec::new());
+        for (client, id) in self.clients.iter().cloned().zip(1..) {
+            let grant = pb::LeaseGrantRequest { id, ttl: ttl.as_secs().cast_signed() };
+            self.context.link().lease_grant(&grant).await.expect("no fault is injected yet");
+            let oracle = RenewalOracle { ttl, leases: [(id, Refresh { sent: now(), acknowledged: now() })].into() };
+            let arrivals = Arc::default();
+            node.spawn(Arc::clone(&client).watch(Arc::clone(&arrivals)));
+            watches.push(arrivals);
+            let attempts = std::iter::repeat_with(move || client.pick());
+            holders.push(node.spawn(keep_alive::run_on(Arc::clone(&self.context), attempts, oracle)));
+        }
+        (holders, watches)
+    }
+
+    pub(super) fn client(&self, host: u8, slots: Vec<usize>) -> Arc<BalancedClient> {
         let (address, net) = (SocketAddr::from(([10, 9, 0, host], 1)), self.cluster.net.clone());
         let endpoints = slots.iter().map(|slot| self.cluster.worlds[*slot].endpoints().local_client.clone()).collect();
         let is_connecting = Box::new(move |position: usize| {
@@ -187,12 +220,12 @@ impl Run {
         (0..self.size).filter_map(|slot| self.cluster.net.server_at(slot)).map(|(member, _)| member)
     }
 
-    fn term(&self) -> u64 {
+    pub(super) fn term(&self) -> u64 {
         self.members().map(|member| member.driver().state().term().0).max().unwrap_or(0)
     }
 
     /// Sends about 70 requests per second. Every put has a new key.
-    async fn load(&mut self, duration: Duration, deadline: Duration, puts: bool) -> Result<(), Violation> {
+    pub(super) async fn load(&mut self, duration: Duration, deadline: Duration, puts: bool) -> Result<(), Violation> {
         let (clients, samples, end) = (self.clients.clone(), Arc::clone(&self.samples), now() + duration);
         let mut rng = Entropy::seeded(self.rng.draw(0, u64::MAX));
         tokio::spawn(async move {
@@ -238,19 +271,8 @@ impl Run {
     }
 
     async fn with_sick_minority(&mut self, sick: &[(usize, Fault)]) -> Result<(), Violation> {
-        let (node, mut holders, mut watches) =
-            (Handle::current().create_node().name("outside").build(), Vec::new(), Vec::new());
         let ttl = Duration::from_secs(TTL_SECONDS * sick.len() as u64);
-        for (client, id) in self.clients.iter().cloned().zip(1..) {
-            let grant = pb::LeaseGrantRequest { id, ttl: ttl.as_secs().cast_signed() };
-            self.context.link().lease_grant(&grant).await.expect("no fault is injected yet");
-            let oracle = RenewalOracle { ttl, leases: [(id, Refresh { sent: now(), acknowledged: now() })].into() };
-            let arrivals = Arc::default();
-            node.spawn(Arc::clone(&client).watch(Arc::clone(&arrivals)));
-            watches.push(arrivals);
-            let attempts = std::iter::repeat_with(move || client.pick());
-            holders.push(node.spawn(keep_alive::run_on(Arc::clone(&self.context), attempts, oracle)));
-        }
+        let (holders, watches) = self.hold_leases_and_watches(ttl).await;
         self.cluster.run_for(Duration::from_millis(self.rng.draw(0, 3_500))).await?;
         self.load(Duration::from_millis(300), DEADLINE, true).await?;
         let (term, grace) = (self.term(), GRACE * sick.len() as u32);
@@ -288,7 +310,7 @@ impl Run {
         Ok(())
     }
 
-    fn check_no_client_moved(&self) -> Result<(), Violation> {
+    pub(super) fn check_no_client_moved(&self) -> Result<(), Violation> {
         let diverted: u64 = self.members().map(|member| member.diverter().diverted.load(Ordering::Relaxed)).sum();
         require(diverted == 0, || format!("{diverted} requests were sent away"))
     }
@@ -323,7 +345,7 @@ impl Run {
     }
 
     /// Cuts the power of all members. Every acknowledged revision must survive, and no put may have been applied twice.
-    async fn check_writes(&mut self) -> Result<(), Violation> {
+    pub(super) async fn check_writes(&mut self) -> Result<(), Violation> {
         for (slot, world) in self.cluster.worlds.iter_mut().enumerate() {
             if let Some((member, _)) = self.cluster.net.server_at(slot) {
                 let stored = meta_u64(world.machine().lock().tables(), APPLIED_INDEX);

@@ -33,6 +33,7 @@ pub mod lost_wal;
 pub mod members;
 pub(crate) mod operator;
 mod orchestrator;
+pub mod overload;
 pub mod partitions;
 pub mod prefix_quotas;
 pub mod read_errors;

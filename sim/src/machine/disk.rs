@@ -206,6 +206,10 @@ impl File for SimFile {
 
     async fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.check_writable()?;
+        let rate = self.incarnation.lock_machine().faults.write_rate;
+        if let Some(rate) = rate {
+            tokio::time::sleep(std::time::Duration::from_micros(bytes.len() as u64 * 1_000_000 / rate)).await;
+        }
         let description = || format!("write {} bytes to {} at {offset}", bytes.len(), self.name);
         let future = self.incarnation.call(CallKind::Write, description, |inner| {
             let size = inner.image.content(self.inode).bytes().len() as u64;

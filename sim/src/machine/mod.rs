@@ -103,6 +103,8 @@ pub struct ActiveFaults {
     pub slow_commit_millis: u64,
     /// Fixed additional latency of a store commit, in milliseconds.
     pub commit_millis: u64,
+    /// The bytes per second at which a file can be written.
+    pub write_rate: Option<u64>,
 }
 
 /// How many of the next calls of each kind fail with a disk error.

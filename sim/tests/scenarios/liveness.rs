@@ -1,14 +1,20 @@
 //! Availability under permanent faults. `LIVENESS=3000 SEED=1` runs a campaign, and a single run prints its trace.
 
+use detcd_sim::check::Violation;
 use detcd_sim::cluster::liveness::run_scenario;
 use detcd_sim::record::TraceOutput;
 
 #[test]
 fn sick_minority_does_not_show_at_the_clients() {
+    run_seeds("LIVENESS", 40, |seed, output| run_scenario(seed, None, output));
+}
+
+/// `variable` overrides the number of seeds.
+pub(crate) fn run_seeds(variable: &str, count: u64, run: impl Fn(u64, TraceOutput) -> Result<(), Violation>) {
     let setting = |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().expect("a number"));
-    let (first, count) = (setting("SEED", 1), setting("LIVENESS", 40));
+    let (first, count) = (setting("SEED", 1), setting(variable, count));
     let output = || if count == 1 { TraceOutput::Print } else { TraceOutput::Discard };
-    let failures = (first..first + count).filter_map(|seed| Some((seed, run_scenario(seed, None, output()).err()?)));
+    let failures = (first..first + count).filter_map(|seed| Some((seed, run(seed, output()).err()?)));
     assert_eq!(failures.inspect(|(seed, violation)| println!("seed {seed}: {violation}")).count(), 0);
 }
 

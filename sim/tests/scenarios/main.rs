@@ -10,6 +10,7 @@ mod limits_oracle;
 mod liveness;
 mod locks;
 mod oracles;
+mod overload;
 mod proxy;
 mod recovery;
 mod regressions;

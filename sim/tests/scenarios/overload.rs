@@ -1,0 +1,23 @@
+//! Load beyond the disks' bandwidth. `OVERLOAD=500 SEED=1` runs a campaign, and a single run prints its trace.
+
+use detcd_sim::cluster::overload::run_scenario;
+use detcd_sim::record::TraceOutput;
+
+#[test]
+fn overload_costs_no_lease_leader_or_light_request() {
+    crate::liveness::run_seeds("OVERLOAD", 12, |seed, output: TraceOutput| run_scenario(seed, None, output));
+}
+
+#[cfg(mutants)]
+#[test]
+fn each_broken_shedding_rule_is_detected() {
+    use detcd_core::mutants::Mutant::{HeavyClientKeepsTurn, WindowIgnoresBaseLatency, WindowUnbounded};
+
+    for mutant in [WindowUnbounded, WindowIgnoresBaseLatency, HeavyClientKeepsTurn] {
+        let run = |seed| run_scenario(seed, Some(detcd_sim::mutants::Mutant::Core(mutant)), TraceOutput::Discard);
+        let found = (1..30).find_map(|seed| Some((seed, run(seed).err()?)));
+        let (seed, violation) = found.unwrap_or_else(|| panic!("{mutant:?} was not detected"));
+        run_scenario(seed, None, TraceOutput::Discard).expect("the seed passes without the mutant");
+        println!("{mutant:?}: seed {seed}: {violation}");
+    }
+}
