@@ -43,6 +43,14 @@ async fn start_with(args: &[&str]) -> (Cluster, Vec<u16>) {
     (cluster, ports)
 }
 
+async fn start_with_hung_leader() -> (Cluster, usize) {
+    let (cluster, _) = start().await;
+    let sick = cluster.leader().await;
+    delay(&cluster.nodes[sick], HANG_MILLIS, 0);
+    cluster.nodes[sick].put("a", "1").await;
+    (cluster, sick)
+}
+
 fn delay(node: &Node, wal_millis: u64, store_millis: u64) {
     std::fs::write(node.test_dir.directory.join("slowdisk.delays"), format!("{wal_millis} {store_millis}")).unwrap();
 }
@@ -102,10 +110,7 @@ async fn leader_with_a_hung_wal_or_store_hands_over_and_restarts_with_all_writes
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn login_that_times_out_on_a_stalled_member_is_retryable() {
-    let (cluster, _) = start().await;
-    let sick = cluster.leader().await;
-    delay(&cluster.nodes[sick], HANG_MILLIS, 0);
-    cluster.nodes[sick].put("a", "1").await;
+    let (cluster, sick) = start_with_hung_leader().await;
     let leader = &cluster.nodes[cluster.leader_except(Some(sick)).await];
     // More than a follower receives before it has acknowledged the leader's first probe.
     for _ in 0..2 {
@@ -117,10 +122,7 @@ async fn login_that_times_out_on_a_stalled_member_is_retryable() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn former_leader_responds_before_it_has_acknowledged_its_successor() {
-    let (cluster, _) = start().await;
-    let sick = cluster.leader().await;
-    delay(&cluster.nodes[sick], HANG_MILLIS, 0);
-    cluster.nodes[sick].put("a", "1").await;
+    let (cluster, sick) = start_with_hung_leader().await;
     let revision = cluster.nodes[cluster.leader_except(Some(sick)).await].put("a", "2").await;
     assert_eq!(cluster.nodes[sick].put("a", "3").await, revision + 1);
 }
