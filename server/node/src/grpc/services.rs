@@ -40,7 +40,7 @@ type DynKv = dyn Kv<RangeStreamStream = ReceiverStream<Result<RangeStreamRespons
 /// The gRPC services of a member.
 pub(crate) struct GrpcServices {
     services: Vec<RegisteredService>,
-    /// The service that handles puts on the [fast path](shortcut).
+    /// The service that handles calls on the [fast path](shortcut).
     fast_path_kv: Option<Box<DynKv>>,
     rpcs: Arc<Rpcs>,
     admission: Admission,
@@ -100,7 +100,7 @@ impl GrpcServices {
         self
     }
 
-    /// Enables the put fast path to the KV service.
+    /// Enables the fast path to the KV service.
     pub(crate) fn with_fast_path(self, kv: Box<DynKv>) -> Self {
         Self { fast_path_kv: Some(kv), ..self }
     }
@@ -158,10 +158,13 @@ impl GrpcServices {
                 Err(status) => return status.into_http(),
             };
             _charge = Some(charge);
-            if let Some(kv) = &self.fast_path_kv
-                && let Some(put_future) = shortcut::take_put(request, &bytes).map(|put| kv.put(put))
-            {
-                return shortcut::respond(put_future.await);
+            if let Some(kv) = &self.fast_path_kv {
+                if let Some(call) = shortcut::take("/etcdserverpb.KV/Put", request, &bytes).map(|put| kv.put(put)) {
+                    return shortcut::respond(call.await);
+                }
+                if let Some(call) = shortcut::take("/etcdserverpb.KV/Range", request, &bytes).map(|get| kv.range(get)) {
+                    return shortcut::respond(call.await);
+                }
             }
             *request.body_mut() = Body::from(bytes);
         }

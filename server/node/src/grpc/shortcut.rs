@@ -1,43 +1,47 @@
-//! A fast path that passes a put with one well-formed message directly to the KV service.
+//! A fast path that passes a put or a range with one well-formed message directly to the KV service.
 //!
 //! tonic's path is designed for streams, and costs two buffers and several boxes per request.
 //!
 //! Invariant: nothing is rejected here. An unusual or invalid request goes to tonic unchanged.
 //!
-//! Gain: 17% less CPU in `put 1000`. See "Fast paths" in `docs/performance.md`.
+//! Gain: 17% less CPU in `put 1000`, and 16% in `range, linearizable 1000`. Transactions would gain only 2 to 4%.
+//! See "Fast paths" in `docs/performance.md`.
 
 use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{Request, Response};
 use bytes::{Buf as _, BufMut as _, Bytes};
-use detcd_proto::etcdserverpb::{PutRequest, PutResponse};
 use detcd_services::request::header;
 use detcd_services::respond::encoded::PREFIX_BYTES;
-use prost::Message as _;
+use prost::Message;
 use tonic::Status;
 use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap};
 
 use super::chunked_body::from_chunks;
 
-/// Decodes `request` and `message` as a put, if it qualifies for the fast path. Otherwise leaves the request unchanged.
-pub(super) fn take_put(request: &mut Request<Body>, message: &Bytes) -> Option<tonic::Request<PutRequest>> {
-    if request.uri().path() != "/etcdserverpb.KV/Put" || header::find(request.headers(), "grpc-encoding").is_some() {
+/// Decodes `request` and `message` if it is a call of `path` that qualifies. Otherwise leaves the request unchanged.
+pub(super) fn take<T: Message + Default>(
+    path: &str,
+    request: &mut Request<Body>,
+    message: &Bytes,
+) -> Option<tonic::Request<T>> {
+    if request.uri().path() != path || header::find(request.headers(), "grpc-encoding").is_some() {
         return None;
     }
-    let put = decode(message.clone())?;
+    let decoded = decode(message.clone())?;
     let metadata = MetadataMap::from_headers(std::mem::take(request.headers_mut()));
-    Some(tonic::Request::from_parts(metadata, std::mem::take(request.extensions_mut()), put))
+    Some(tonic::Request::from_parts(metadata, std::mem::take(request.extensions_mut()), decoded))
 }
 
-fn decode(mut data: Bytes) -> Option<PutRequest> {
+fn decode<T: Message + Default>(mut data: Bytes) -> Option<T> {
     let compression_flag = data.try_get_u8().ok()?;
     let length = data.try_get_u32().ok()? as usize;
     let is_eligible = compression_flag == 0 && length == data.len();
-    is_eligible.then(|| PutRequest::decode(data).ok())?
+    is_eligible.then(|| T::decode(data).ok())?
 }
 
 /// Encodes the service's result as tonic would.
-pub(super) fn respond(result: Result<tonic::Response<PutResponse>, Status>) -> Response<Body> {
+pub(super) fn respond(result: Result<tonic::Response<impl Message>, Status>) -> Response<Body> {
     let (metadata, message, extensions) = match result {
         Ok(response) => response.into_parts(),
         Err(status) => return status.into_http(),
@@ -45,7 +49,7 @@ pub(super) fn respond(result: Result<tonic::Response<PutResponse>, Status>) -> R
     let length = message.encoded_len();
     let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
     bytes.put_u8(0);
-    bytes.put_u32(u32::try_from(length).expect("its only value once fit in a request"));
+    bytes.put_u32(u32::try_from(length).expect("a large response is chunked"));
     message.encode_raw(&mut bytes);
     let mut response = Response::new(from_chunks(std::iter::once(Ok(bytes.into()))));
     (*response.headers_mut(), *response.extensions_mut()) = (metadata.into_headers(), extensions);
@@ -56,11 +60,16 @@ pub(super) fn respond(result: Result<tonic::Response<PutResponse>, Status>) -> R
 #[cfg(test)]
 mod tests {
     use axum::http::HeaderValue;
+    use detcd_proto::etcdserverpb::PutRequest;
 
     use super::*;
 
     /// A put of the key `k`.
     const PUT: &[u8] = b"\0\0\0\0\x03\x0a\x01k";
+
+    fn take_put(request: &mut Request<Body>, message: &Bytes) -> Option<tonic::Request<PutRequest>> {
+        take("/etcdserverpb.KV/Put", request, message)
+    }
 
     fn request(method: &str) -> Request<Body> {
         let request = Request::post(format!("/etcdserverpb.KV/{method}")).header("token", "t").extension(7_u8);
