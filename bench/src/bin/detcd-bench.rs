@@ -24,6 +24,10 @@ use detcd_bench::table::pauses::Pauses;
 use detcd_bench::table::rows::{Row, Size};
 use detcd_bench::table::server::{Kind, version};
 
+/// glibc's allocator takes a quarter of the generator's CPU.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Benchmarks detcd against etcd and a baseline server that only persists puts.
 ///
 /// A server is skipped if the path of its binary is not given.
