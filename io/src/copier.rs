@@ -22,7 +22,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use detcd_core::ids::Index;
 use detcd_core::raft::snapshot::Snapshot;
 use tokio::sync::{mpsc, oneshot};
 
@@ -35,6 +34,7 @@ use crate::fault::Fault;
 use crate::limits;
 use crate::member_state::MemberState;
 use crate::mutants::mutated;
+use crate::pacing::Pace;
 use crate::store::backend::{Backend, Frozen};
 use crate::store::export::Export;
 use crate::store::export_stream::ExportStream;
@@ -122,7 +122,7 @@ pub struct Copier<B: Backend, D: Disk> {
     waiting: VecDeque<(CopyMode, CreateResponder)>,
     /// The ID of the newest copy.
     newest_id: u64,
-    write_activity: WriteActivity,
+    state: Arc<MemberState>,
 }
 
 /// The finished copies.
@@ -203,25 +203,6 @@ impl<R: Frozen, F: File> Copies<R, F> {
     }
 }
 
-/// Tracks whether the member is applying writes, which determines the pause between chunks.
-struct WriteActivity {
-    state: Arc<MemberState>,
-    /// The applied index at the last check.
-    applied: Index,
-    /// When the applied index was last seen to change.
-    changed_at: Instant,
-}
-
-impl WriteActivity {
-    fn pause(&mut self, now: Instant) -> CopyPause {
-        let applied = self.state.applied();
-        if applied != self.applied {
-            (self.applied, self.changed_at) = (applied, now);
-        }
-        CopyPause::since(now - self.changed_at)
-    }
-}
-
 struct CopyInProgress<R, F> {
     frozen: R,
     snapshot: Snapshot,
@@ -229,6 +210,7 @@ struct CopyInProgress<R, F> {
     /// `None` for a stream, where this pass only computes the file's metas and size.
     file: Option<(F, PathBuf)>,
     due: Instant,
+    pace: Pace,
     responder: CreateResponder,
 }
 
@@ -252,7 +234,7 @@ pub fn copier<B: Backend, D: Disk>(
         in_progress: None,
         waiting: VecDeque::new(),
         newest_id: 0,
-        write_activity: WriteActivity { applied: state.applied(), changed_at: Instant::now(), state },
+        state,
     };
     (copier, CopierHandle { requests })
 }
@@ -363,7 +345,7 @@ impl<B: Backend, D: Disk> Copier<B, D> {
     /// A copy reads every row, so it may be the first to find corruption.
     fn report(&self, error: CopyError) -> CopyError {
         if let CopyError::Failed(fault) = &error {
-            self.write_activity.state.store_health().on_read_error(fault);
+            self.state.store_health().on_read_error(fault);
         }
         error
     }
@@ -390,7 +372,7 @@ impl<B: Backend, D: Disk> Copier<B, D> {
         }
         stream.spill(&self.disk, self.directory.join(format!("tmp.snapshot-{id}")), self.chunk).await;
         let now = Instant::now();
-        stream.spill_at = now + self.write_activity.pause(now).after(now - started);
+        stream.spill_at = now + CopyPause::Long.after(now - started);
     }
 
     /// Starts the next requested copy if a slot is free.
@@ -420,8 +402,8 @@ impl<B: Backend, D: Disk> Copier<B, D> {
             });
             match result {
                 Ok((snapshot, frozen, file)) => {
-                    let (export, due) = (Export::default(), Instant::now());
-                    self.in_progress = Some(CopyInProgress { frozen, snapshot, export, file, due, responder });
+                    let (export, due, pace) = (Export::default(), Instant::now(), Pace::start(Arc::clone(&self.state)));
+                    self.in_progress = Some(CopyInProgress { frozen, snapshot, export, file, due, pace, responder });
                 }
                 Err(fault) => drop(responder.send(Err(self.report(fault.into())))),
             }
@@ -460,11 +442,11 @@ impl<B: Backend, D: Disk> Copier<B, D> {
         {
             copy.frozen = frozen;
         }
-        match copy.advance(self.chunk).await {
+        match copy.advance(copy.pace.scale(self.chunk)).await {
             Ok(None) => {
                 if copy.file.is_some() {
                     let now = Instant::now();
-                    copy.due = now + self.write_activity.pause(now).after(now - started);
+                    copy.due = now + copy.pace.pause_after(now - started);
                 }
                 self.in_progress = Some(copy);
             }

@@ -38,6 +38,7 @@ pub mod marks;
 pub mod member_state;
 pub mod memory;
 pub mod mutants;
+pub mod pacing;
 pub mod peer;
 pub mod platform;
 pub mod repair;

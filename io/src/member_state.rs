@@ -2,8 +2,10 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use detcd_core::ids::{Index, MemberId, Term};
+use detcd_core::overload::pacing::Activity;
 use detcd_core::raft::Raft;
 use tokio::sync::Notify;
 
@@ -24,6 +26,7 @@ pub struct MemberState {
     applied_term: AtomicU64,
     leading: LeaderState,
     disk: DiskState,
+    activity: Mutex<Activity>,
     store_health: StoreHealth,
     /// Client proposals that await their result. The services count them, and a graceful shutdown waits for them.
     pub proposals_pending: AtomicU64,
@@ -61,6 +64,18 @@ const ROLES: [(&str, &str); 4] = [
 ];
 
 impl MemberState {
+    /// Records the latency of a client's write, or of its read of one key.
+    pub fn on_request(&self, latency: Duration) {
+        // A sample is not worth waiting for.
+        if let Ok(mut activity) = self.activity.try_lock() {
+            activity.on_request(latency);
+        }
+    }
+
+    pub(crate) fn activity(&self) -> Activity {
+        Activity { applied: self.applied(), ..*self.activity.lock().unwrap_or_else(PoisonError::into_inner) }
+    }
+
     /// The current Raft term.
     pub fn term(&self) -> Term {
         Term(self.term.load(Ordering::Relaxed))

@@ -4,7 +4,8 @@
 //! - [`writes`]: for the `window` of proposals, if a disk, a link or apply is the limit.
 //! - [`lists`]: for its next turn, if it is a large read.
 //!
-//! The last two serve connections in equal shares (`fair_queue`). Times are monotonic.
+//! The last two serve connections in equal shares (`fair_queue`). [`pacing`] slows background work down instead. Times
+//! are monotonic.
 
 use core::net::SocketAddr;
 use core::time::Duration;
@@ -12,6 +13,7 @@ use core::time::Duration;
 pub mod backlog;
 mod fair_queue;
 pub mod lists;
+pub mod pacing;
 #[cfg(test)]
 mod tests;
 mod window;

@@ -15,8 +15,6 @@ use super::cursor::Cursor;
 use crate::failpoints::Failpoint;
 use crate::fault::Fault;
 
-/// How long after a write the store still counts as busy.
-const BUSY_WINDOW: Duration = Duration::from_millis(500);
 /// Minimum pause between chunks.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 
@@ -39,22 +37,16 @@ impl ChunkLimits {
     }
 }
 
-/// How long to pause between chunks, to limit disk and CPU usage.
+/// A fixed pause between the chunks of work that no client waits for.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum CopyPause {
-    /// The store is busy: pause for three times as long as the chunk took.
+    /// Three times as long as the chunk took.
     Long,
-    /// The store is idle: pause for a quarter as long as the chunk took.
+    /// A quarter as long as the chunk took.
     Short,
 }
 
 impl CopyPause {
-    /// Chooses the pause from the time since the last write.
-    #[must_use]
-    pub fn since(since_last_write: Duration) -> Self {
-        if since_last_write < BUSY_WINDOW { Self::Long } else { Self::Short }
-    }
-
     /// The length of the pause, given how long the chunk took.
     #[must_use]
     pub fn after(self, elapsed: Duration) -> Duration {

@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use detcd_core::membership::Membership;
 use tokio::sync::mpsc;
 
 use crate::clock::{Instant, sleep_until_deadline, wall_millis};
@@ -49,10 +50,14 @@ pub struct CompactionPace {
     pub pause: Duration,
 }
 
+/// Decides from the store's uncompressed size and the members whether a sweep computes the hash, which reads every row.
+pub type NeedsHash = Box<dyn Fn(u64, &Membership) -> bool + Send + Sync>;
+
 pub struct Compactor<B> {
     store: Store<B>,
     driver: DriverHandle,
     pace: CompactionPace,
+    needs_hash: NeedsHash,
     faults: mpsc::Sender<Fault>,
 }
 
@@ -79,9 +84,15 @@ impl From<Fault> for Interrupted {
 impl<B: Backend> Compactor<B> {
     /// Creates a compactor that makes its changes durable through `driver` and sends fatal errors to `faults`.
     #[must_use]
-    pub fn new(store: Store<B>, driver: DriverHandle, pace: CompactionPace, faults: mpsc::Sender<Fault>) -> Self {
+    pub fn new(
+        store: Store<B>,
+        driver: DriverHandle,
+        pace: CompactionPace,
+        needs_hash: NeedsHash,
+        faults: mpsc::Sender<Fault>,
+    ) -> Self {
         assert!(0 < pace.rows, "the compaction batch limit must be positive");
-        Self { store, driver, pace, faults }
+        Self { store, driver, pace, needs_hash, faults }
     }
 
     /// Runs until the driver stops or a fatal error occurs. `index_path` is the checkpoint of the key index.
@@ -143,14 +154,16 @@ impl<B: Backend> Compactor<B> {
         while self.store.has_earlier_readers() && Instant::now() < started + READERS_TIMEOUT {
             tokio::time::sleep(READERS_POLL_INTERVAL).await;
         }
-        let hash = match due.hashed_from {
+        let skips_hash = self.skips_hash()?;
+        let hashed_from = due.hashed_from.filter(|_| !skips_hash);
+        let hash = match hashed_from {
             // The peers may have removed a corrupt row already, so the sweep cannot wait for it.
             Some(previous) => {
                 self.unless_value_is_corrupt(self.hash(due.revision, previous).await.map_err(Interrupted::from))?
             }
             None => None,
         };
-        if due.hashed_from.is_some() && hash.is_none() {
+        if hashed_from.is_some() && hash.is_none() {
             self.store.backend().check_history_pages(b"")?;
         }
         let revision = due.revision;
@@ -174,11 +187,7 @@ impl<B: Backend> Compactor<B> {
             for batch in dead.chunks(batch_rows) {
                 let step_started = Instant::now();
                 Failpoint::CompactAfterAcquiredBatchTxLock.hit();
-                if is_resumed {
-                    self.store.remove(&self.store.remaining_rows(batch)?);
-                } else {
-                    self.store.remove(batch);
-                }
+                self.remove(batch, is_resumed, skips_hash)?;
                 Failpoint::CompactBeforeCommitBatch.hit();
                 self.driver.flush().await?;
                 Failpoint::CompactAfterCommitBatch.hit();
@@ -206,6 +215,24 @@ impl<B: Backend> Compactor<B> {
             "finished scheduled compaction"
         );
         Ok(())
+    }
+
+    fn remove(&self, batch: &[RevisionKey], is_resumed: bool, skips_hash: bool) -> Result<(), Fault> {
+        if is_resumed {
+            self.store.remove(&self.store.remaining_rows(batch)?);
+        } else {
+            if skips_hash {
+                // LMDB trusts its pages, and no hash has verified them.
+                self.store.remaining_rows(batch)?;
+            }
+            self.store.remove(batch);
+        }
+        Ok(())
+    }
+
+    fn skips_hash(&self) -> Result<bool, Fault> {
+        let bytes = self.store.size().in_use + self.store.backend().saved_bytes()?;
+        Ok(!(self.needs_hash)(bytes, &self.store.membership()))
     }
 
     /// Takes dead rows out of the index, starting at key `from`, until enough are collected for one sort. Returns the

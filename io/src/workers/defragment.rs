@@ -2,8 +2,9 @@
 //!
 //! It runs in the committer, because the copy can replace the store only between two commits. Chunks are copied while
 //! no job is queued. Each is synced, so a WAL fsync never waits behind many dirty pages of the copy. A pause follows
-//! each chunk, and is longer after a recent commit. A failed copy is removed and leaves the store unchanged.
+//! each chunk, and grows with clients' latency. A failed copy is removed and leaves the store unchanged.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -13,7 +14,9 @@ use crate::clock::Instant;
 use crate::failpoints::Failpoint;
 use crate::fault::Fault;
 use crate::marks::Mark;
+use crate::member_state::MemberState;
 use crate::mutants::mutated;
+use crate::pacing::Pace;
 use crate::stats::CommitStats;
 use crate::store::backend::{Backend, Release, Size};
 use crate::store::batch::Batch;
@@ -41,6 +44,7 @@ pub struct Defragmenter<B> {
     requests: mpsc::Receiver<Request>,
     /// How much is copied before the committer checks for jobs again.
     chunk_limits: ChunkLimits,
+    state: Arc<MemberState>,
     running: Option<Run<B>>,
     /// Requests whose copy has not started yet.
     waiting: Vec<Request>,
@@ -53,16 +57,15 @@ struct Run<B> {
     requests: Vec<Request>,
     /// When the next chunk is due.
     due: Instant,
-    /// Time of the last commit during this run.
-    last_commit: Option<Instant>,
+    pace: Pace,
     started: Instant,
 }
 
 impl<B: Backend> Defragmenter<B> {
     /// Creates a defragmenter that reads from `requests` and copies within `chunk_limits` per step.
     #[must_use]
-    pub const fn new(requests: mpsc::Receiver<Request>, chunk_limits: ChunkLimits) -> Self {
-        Self { requests, chunk_limits, running: None, waiting: Vec::new(), release_due: None }
+    pub const fn new(requests: mpsc::Receiver<Request>, chunk_limits: ChunkLimits, state: Arc<MemberState>) -> Self {
+        Self { requests, chunk_limits, state, running: None, waiting: Vec::new(), release_due: None }
     }
 
     /// Whether a copy is running or about to start.
@@ -103,12 +106,10 @@ impl<B: Backend> Defragmenter<B> {
         let Some(mut run) = self.running.take() else {
             return self.begin(store).await.map(|()| None);
         };
-        match run.copier.advance(store, self.chunk_limits).await {
+        match run.copier.advance(store, run.pace.scale(self.chunk_limits)).await {
             Ok(CopyProgress::More) => {
                 let now = Instant::now();
-                let pause =
-                    run.last_commit.map_or(CopyPause::Short, |committed_at| CopyPause::since(now - committed_at));
-                run.due = now + pause.after(now - started);
+                run.due = now + run.pace.pause_after(now - started);
                 self.running = Some(run);
                 Ok(None)
             }
@@ -159,8 +160,8 @@ impl<B: Backend> Defragmenter<B> {
         match OnlineCopy::begin(store).await {
             Ok(copier) => {
                 Failpoint::DefragBeforeCopy.hit();
-                let now = Instant::now();
-                self.running = Some(Run { copier, requests, due: now, last_commit: None, started: now });
+                let (now, pace) = (Instant::now(), Pace::start(Arc::clone(&self.state)));
+                self.running = Some(Run { copier, requests, due: now, pace, started: now });
             }
             Err(error) => fail_requests(requests, error)?,
         }
@@ -195,7 +196,6 @@ impl<B: Backend> Defragmenter<B> {
         let Some(mut run) = self.running.take() else { return Ok(()) };
         match run.copier.on_committed(batch).await {
             Ok(()) => {
-                run.last_commit = Some(Instant::now());
                 self.running = Some(run);
                 Ok(())
             }

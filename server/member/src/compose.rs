@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use detcd_core::ids::MemberId;
+use detcd_core::membership::Membership;
 use detcd_io::boot::execute::Booted;
 use detcd_io::boot::inspect::DataDirLock;
 use detcd_io::copier::{Copier, CopierHandle, Format, copier};
@@ -128,9 +129,6 @@ pub fn assemble<D: Disk, B: Backend>(
     let (worker_queues, worker_ends) = worker_queues();
     let (fault_sender, faults) = mpsc::channel(1);
     let (stop, stopped) = oneshot::channel();
-    let (committer, defragment_sender) = committer(&booted, config, job_queue, completion_sender);
-    let (wal_stats, commits) = (Arc::clone(booted.wal.stats()), Arc::clone(committer.stats()));
-    let disk_stats = DiskStats { wal: wal_stats, commits, skips_fsync: config.data.unsafe_no_fsync };
     booted.store.set_token_ttl(config.auth.token_ttl);
     let auth = Authenticator::new(&config.auth, &entropy);
     let (watch_config, limits) = (watch_settings(config), request_limits(config));
@@ -149,10 +147,11 @@ pub fn assemble<D: Disk, B: Backend>(
         stop: stopped,
     });
     handle.state().store_health().on_booted(booted.is_read_only, booted.corrupt_values);
-    let compactor =
-        Compactor::new(booted.store.clone(), handle.clone(), config.store.compaction_pace, fault_sender.clone());
-    let store = booted.store.clone();
-    let disk = booted.wal.disk().clone();
+    let compactor = compactor(&booted.store, &handle, config, &network, fault_sender.clone());
+    let (store, disk) = (booted.store.clone(), booted.wal.disk().clone());
+    let (committer, defragment_sender) = committer(&store, &disk, config, &handle, job_queue, completion_sender);
+    let (wal_stats, commits) = (Arc::clone(booted.wal.stats()), Arc::clone(committer.stats()));
+    let disk_stats = DiskStats { wal: wal_stats, commits, skips_fsync: config.data.unsafe_no_fsync };
     let (snapshot_workers, copier_handle) = snapshot_workers(store, disk, config, &handle, worker_ends, entry_reader);
     let lessor = LessorTask::new(booted.store.clone(), handle.clone(), limits.timeout);
     let (fanout, fanout_handle) =
@@ -184,19 +183,39 @@ pub fn assemble<D: Disk, B: Backend>(
     }
 }
 
+fn compactor<B: Backend>(
+    store: &Store<B>,
+    driver: &DriverHandle,
+    config: &Config,
+    network: &Network,
+    faults: mpsc::Sender<Fault>,
+) -> Compactor<B> {
+    let (transport, is_checked) =
+        (Arc::clone(&network.transport), config.features.compact_hash_check_interval.is_some());
+    let bytes_max = config.store.hashed_bytes_max;
+    // Only detcd members support fast failover. The one member that remains is this one.
+    let needs_hash = Box::new(move |bytes, membership: &Membership| {
+        bytes <= bytes_max
+            || is_checked
+            || 1 < membership.iter().filter(|member| !transport.supports_fast_failover(member.id)).count()
+    });
+    Compactor::new(store.clone(), driver.clone(), config.store.compaction_pace, needs_hash, faults)
+}
+
 /// Also returns the queue for defragmentation requests.
 fn committer<D: Disk, B: Backend>(
-    booted: &Booted<D, B>,
+    store: &Store<B>,
+    disk: &D,
     config: &Config,
+    driver: &DriverHandle,
     jobs: mpsc::Receiver<Job>,
     completions: mpsc::Sender<Completion>,
 ) -> (Committer<B, D>, mpsc::Sender<defragment::Request>) {
-    let store = booted.store.clone();
-    let disk = booted.wal.disk().clone();
+    let (store, disk, is_read_only) = (store.clone(), disk.clone(), driver.state().store_health().is_read_only());
     let (defragment_sender, defragment_receiver) = mpsc::channel(limits::DEFRAGMENT_REQUESTS_MAX);
-    let defragmenter = Defragmenter::new(defragment_receiver, config.store.copy_chunk);
+    let defragmenter = Defragmenter::new(defragment_receiver, config.store.copy_chunk, driver.shared_state());
     // A read-only member knows that its store is corrupt.
-    let scrubber = Scrubber::new(config.store.scrub_interval.filter(|_| !booted.is_read_only), config.store.copy_chunk);
+    let scrubber = Scrubber::new(config.store.scrub_interval.filter(|_| !is_read_only), config.store.copy_chunk);
     let committer = Committer::new(store, disk, committer_settings(config), jobs, completions, defragmenter);
     (committer.with_scrubber(scrubber), defragment_sender)
 }

@@ -216,6 +216,8 @@ pub struct Store {
     pub apply_budget: ApplyBudget,
     /// The rate at which compaction deletes rows.
     pub compaction_pace: CompactionPace,
+    /// Above this uncompressed size, a compaction skips its hash unless members compare it.
+    pub hashed_bytes_max: u64,
     /// The chunk size for copying the store. Has no flag.
     pub copy_chunk: ChunkLimits,
     /// The auto-compaction retention; `None` keeps all history.

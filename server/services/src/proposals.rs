@@ -87,7 +87,9 @@ impl<'a, B: Backend> Proposer<'a, B> {
         }
         let started = Instant::now();
         let result = self.propose_with_timeout(caller, info, field, message).await;
-        self.member.counters().requests[Op::from(field) as usize].observe(result.is_ok(), started.elapsed());
+        let latency = started.elapsed();
+        self.member.counters().requests[Op::from(field) as usize].observe(result.is_ok(), latency);
+        self.member.driver().state().on_request(latency);
         if let Some((remaining, revision)) = ambiguous_writes
             && result.as_ref().is_ok_and(|applied| applied.reply.is_ok())
             && revision < self.member.store().current()

@@ -288,6 +288,9 @@ impl<'a, B: Backend> Ranges<'a, B> {
         let started = Instant::now();
         let result = self.range_inner(caller, request, chunks).await;
         let elapsed = started.elapsed();
+        if request.range_end.is_empty() {
+            self.member.driver().state().on_request(elapsed);
+        }
         self.member.counters().ranges.observe(result.is_ok(), elapsed);
         self.member.store().stats().slow.observe(elapsed, || slow::describe_range(&request.key, &request.range_end));
         result

@@ -14,8 +14,13 @@ use std::time::Duration;
 use detcd_io::fault::Fault;
 use detcd_io::limits;
 use detcd_io::memory::Consumer;
+use detcd_io::store::backend::{Backend as _, ScanRange, Visit};
+use detcd_io::store::buckets::Bucket;
 use detcd_proto::etcdserverpb as pb;
+use detcd_proto::etcdserverpb::kv_server::Kv as _;
 use detcd_proto::etcdserverpb::maintenance_server::Maintenance as _;
+use detcd_services::config::Config;
+use detcd_services::grpc::kv::KvService;
 use detcd_services::grpc::maintenance::MaintenanceService;
 use tonic::{Code, Request, Status};
 
@@ -204,4 +209,29 @@ async fn alarm_list_of_a_client_records_no_metadata_digest() {
     MaintenanceService::new(node.member.clone()).alarm(Request::new(request)).await.unwrap();
     let store = node.member.store();
     assert_eq!(store.metadata_digest_at(store.applied().index), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn compaction_of_a_large_store_skips_the_hash_unless_it_is_checked() {
+    let large: fn(&mut Config) = |config| config.store.hashed_bytes_max = 0;
+    let checked: fn(&mut Config) = |config| {
+        (config.store.hashed_bytes_max, config.features.compact_hash_check_interval) = (0, Some(Duration::MAX))
+    };
+    for (configure, has_hash) in [(large, false), (checked, true), (|_| {}, true)] {
+        let storage = Storage { configure, ..Storage::new() };
+        let node = storage.start().await;
+        node.put("committed").await.unwrap().unwrap();
+        settle().await;
+        node.put("uncommitted").await.unwrap().unwrap();
+        node.put("kept").await.unwrap().unwrap();
+        let compaction = Request::new(pb::CompactionRequest { revision: 4, physical: true });
+        KvService::new(node.member.clone()).compact(compaction).await.unwrap();
+        let mut rows = 0;
+        let mut count = |_: &[u8], _: &[u8]| {
+            rows += 1;
+            Visit::Continue
+        };
+        storage.store.scan(ScanRange::all(Bucket::Key), &mut count).unwrap();
+        assert_eq!((node.member.store().compaction_hash(4).is_some(), rows), (has_hash, 1));
+    }
 }

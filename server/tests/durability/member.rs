@@ -99,6 +99,7 @@ impl Backend for FillableBackend {
 pub(crate) struct Storage {
     pub(crate) disk: GatedDisk,
     pub(crate) store: FillableBackend,
+    pub(crate) configure: fn(&mut Config),
 }
 
 /// An assembled member, whose driver may not have started yet.
@@ -121,12 +122,13 @@ fn config() -> Config {
 
 impl Storage {
     pub(crate) fn new() -> Self {
-        Self { disk: GatedDisk::new(), store: FillableBackend::default() }
+        Self { disk: GatedDisk::new(), store: FillableBackend::default(), configure: |_| {} }
     }
 
     /// Boots and assembles a member whose driver waits for [`TestMember::start_driver`].
     pub(crate) async fn assemble(&self) -> TestMember {
-        let config = config();
+        let mut config = config();
+        (self.configure)(&mut config);
         let start = BootConfig {
             paths: config.data.paths.clone(),
             options: config.start_options.clone(),
@@ -151,11 +153,12 @@ impl Storage {
             forward: Arc::new(NoMembers),
             memory,
         };
-        let Assembled { driver, writer, committer, snapshot_workers, member, stop, data_dir_lock, .. } =
+        let Assembled { driver, writer, committer, compactor, snapshot_workers, member, stop, data_dir_lock, .. } =
             assemble(booted, &config, environment);
         let (release, start_receiver) = oneshot::channel();
         tokio::spawn(writer.run());
         tokio::spawn(committer.run());
+        tokio::spawn(compactor.run(self.disk.memory.clone(), config.data.paths.key_index()));
         tokio::spawn(snapshot_workers.entry_reader.run());
         let driver = tokio::spawn(async move {
             let _claim = data_dir_lock;

@@ -258,6 +258,8 @@ fn store(settings: &Settings, memory: &Shares) -> Result<Store, Refused> {
         overlay_max: OverlayLimits { bytes: memory.get(Consumer::Apply) / 2, ..OverlayLimits::default() },
         apply_budget: ApplyBudget::default(),
         compaction_pace: compaction_pace(settings),
+        // The largest store that etcd recommends.
+        hashed_bytes_max: 8 << 30,
         copy_chunk: ChunkLimits::DEFAULT,
         retention: retention(settings)?,
         defragment_free_bytes: match settings.unsigned("bootstrap-defrag-threshold-megabytes") {

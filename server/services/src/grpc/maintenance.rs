@@ -13,6 +13,7 @@ use detcd_io::codec::entry::Field;
 use detcd_io::coop;
 use detcd_io::limits;
 use detcd_io::mutants::mutated;
+use detcd_io::pacing::Pace;
 use detcd_io::store::backend::Backend;
 use detcd_io::store::hash::HashAll;
 use detcd_io::store::metadata_digest::RECORDING_MEMBER;
@@ -230,7 +231,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         let (chunks, stream) = mpsc::channel(SNAPSHOT_CHUNKS_MAX);
         task::spawn(async move {
             let version = member.store().storage_version().map_or(String::new(), |version| version.to_string());
-            let started = Instant::now();
+            let (started, pace) = (Instant::now(), Pace::start(member.driver().shared_state()));
             let result = tokio::select! {
                 result = snapshot::create(&member, &admin) => result,
                 // A client that disconnects while waiting needs no snapshot.
@@ -238,7 +239,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
             };
             match result {
                 Ok(store_copy) => {
-                    snapshot::send(store_copy, version, chunks).await;
+                    snapshot::send(store_copy, version, chunks, pace).await;
                     member.counters().maintenance.snapshots.observe(started.elapsed());
                 }
                 Err(status) => drop(chunks.send(Err(status)).await),

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use detcd_common::status::{self, Refused};
 use detcd_io::copier::{CopyError, StoreCopy};
+use detcd_io::pacing::Pace;
 use detcd_io::store::backend::Backend;
 use detcd_proto::etcdserverpb as pb;
 use sha2::{Digest as _, Sha256};
@@ -22,8 +23,9 @@ const CHUNK_BYTES: usize = 32 * 1024;
 /// Size of one file read.
 const READ_BYTES: usize = 8 * CHUNK_BYTES;
 
-/// Pause after each read, so that a fast client does not monopolize the CPU. Limits throughput to about 100 MB/s.
-const READ_PAUSE: Duration = Duration::from_millis(2);
+/// The CPU time that one read costs in all tasks. Its real duration would include waiting for the client.
+const READ_COST: Duration = Duration::from_micros(500);
+const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 
 /// How long a client may stall. Its snapshot file is then dropped, to free disk space and make way for waiting clients.
 const SEND_TIMEOUT: Duration = Duration::from_mins(5);
@@ -56,10 +58,10 @@ fn to_status(error: CopyError) -> Status {
 }
 
 /// Streams the snapshot until it is complete or the client stops reading.
-pub(super) async fn send(snapshot: StoreCopy, version: String, sender: ChunkSender) {
+pub(super) async fn send(snapshot: StoreCopy, version: String, sender: ChunkSender, mut pace: Pace) {
     let mut hash = Sha256::new();
     let size = snapshot.size_bytes();
-    let mut sent = 0;
+    let (mut sent, mut pause) = (0, Duration::ZERO);
     while sent < size {
         let bytes = match snapshot.read(sent, READ_BYTES).await {
             Ok(bytes) if bytes.is_empty() => {
@@ -85,7 +87,10 @@ pub(super) async fn send(snapshot: StoreCopy, version: String, sender: ChunkSend
                 }
             }
         }
-        tokio::time::sleep(READ_PAUSE).await;
+        pause += pace.pause_after(READ_COST);
+        if TIMER_RESOLUTION <= pause {
+            tokio::time::sleep(std::mem::take(&mut pause)).await;
+        }
     }
     // Free the disk space now, in case the client never reads the final message.
     drop(snapshot);
