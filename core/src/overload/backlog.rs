@@ -21,7 +21,7 @@ pub struct Backlog {
     pings: VecDeque<(Duration, u64)>,
     /// Pings from before the connection was last drained. They wait for the network, not for this member.
     obsolete: usize,
-    /// Since the last yield.
+    /// Since it was last busy.
     drains: u8,
     ping_due: Option<Duration>,
 }
@@ -34,9 +34,8 @@ pub struct Unread {
 }
 
 impl Unread {
-    #[must_use]
-    pub fn is_too_late(self, timeout: Duration) -> bool {
-        super::wait_max(timeout, self.requests_ahead).min(WAIT_MAX) < self.waited
+    pub(super) fn is_too_late(self, timeout: Duration, is_shedding: bool) -> bool {
+        super::wait_max(timeout, self.requests_ahead, is_shedding).min(WAIT_MAX) < self.waited
     }
 }
 
@@ -50,8 +49,8 @@ impl Backlog {
         self.requests += 1;
     }
 
-    /// The connection yields before it has read everything. Returns whether to send a ping.
-    pub fn on_yield(&mut self, now: Duration) -> bool {
+    /// Much input was read without a pause. Returns whether to send a ping.
+    pub fn on_busy(&mut self, now: Duration) -> bool {
         self.drains = 0;
         let is_due = *self.ping_due.get_or_insert(now + PING_INTERVAL) <= now && self.pings.len() < PINGS_MAX;
         if is_due {

@@ -1,10 +1,16 @@
 //! Self-clocked fair queueing (Golestani, 1994): connections that keep requests waiting get equal shares of the cost.
+//!
+//! A heavy connection gets a smaller share, so that light ones are still served when the capacity is very low.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::net::SocketAddr;
 
 use super::RequestId;
 use crate::mutants::mutated;
+
+/// With more waiting requests, a connection is heavy until it has none.
+const LIGHT_REQUESTS_MAX: usize = 16;
+const HEAVY_COST_FACTOR: u64 = 4;
 
 #[derive(Debug)]
 pub(super) struct FairQueue<T> {
@@ -23,6 +29,7 @@ pub(super) struct Flow<T> {
     /// By number, with their costs.
     pub(super) requests: BTreeMap<u64, (u64, T)>,
     pub(super) cost: u64,
+    pub(super) is_heavy: bool,
     /// The virtual time of its next turn.
     finish: u64,
 }
@@ -38,7 +45,7 @@ impl<T> FairQueue<T> {
         self.flows.get(&connection)
     }
 
-    /// The most cost that is served before this flow is empty.
+    /// About the cost that is served before this flow is empty.
     pub(super) fn cost_ahead(&self, flow: &Flow<T>) -> u64 {
         self.cost.min(flow.cost.saturating_mul(self.flows.len() as u64))
     }
@@ -47,10 +54,11 @@ impl<T> FairQueue<T> {
         let flow = self.flows.entry(id.connection).or_insert_with(|| {
             let finish = self.virtual_time + cost;
             self.order.insert((finish, id.connection));
-            Flow { requests: BTreeMap::new(), cost: 0, finish }
+            Flow { requests: BTreeMap::new(), cost: 0, is_heavy: false, finish }
         });
         flow.requests.insert(id.number, (cost, request));
         flow.cost += cost;
+        flow.is_heavy |= LIGHT_REQUESTS_MAX < flow.requests.len();
         (self.length, self.cost) = (self.length + 1, self.cost + cost);
     }
 
@@ -70,7 +78,8 @@ impl<T> FairQueue<T> {
         }
         if let Some(flow) = self.flows.get_mut(&id.connection) {
             self.order.remove(&(flow.finish, id.connection));
-            flow.finish += flow.requests.values().next().map_or(0, |(cost, _)| *cost);
+            let cost = flow.requests.values().next().map_or(0, |(cost, _)| *cost);
+            flow.finish += if flow.is_heavy { HEAVY_COST_FACTOR * cost } else { cost };
             self.order.insert((flow.finish, id.connection));
         }
         request

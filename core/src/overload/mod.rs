@@ -29,7 +29,7 @@ pub struct RequestId {
     pub number: u64,
 }
 
-/// The longest wait that is accepted in a queue of this length.
-fn wait_max(timeout: Duration, length: u64) -> Duration {
-    if length <= CLOSED_LOOP_MAX { timeout / 2 } else { timeout / 4 }
+/// The longest wait that is accepted in a queue of this length. Once shedding has begun, a long queue helps no client.
+fn wait_max(timeout: Duration, length: u64, is_shedding: bool) -> Duration {
+    if length <= CLOSED_LOOP_MAX && !is_shedding { timeout * 3 / 4 } else { timeout / 4 }
 }

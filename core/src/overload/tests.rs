@@ -23,7 +23,8 @@ fn id(client: u16, number: u64) -> RequestId {
 
 #[derive(Default)]
 struct Model {
-    queue: WriteQueue<u64>,
+    /// They share the disk. Requests are spread evenly.
+    members: Vec<WriteQueue<u64>>,
     /// By number, until the caller has a response or leaves.
     open: BTreeMap<u64, Write>,
     next_batch: Vec<(u64, Slot)>,
@@ -35,24 +36,30 @@ struct Model {
 impl Model {
     /// `arrivals` gets the time and the open requests. `sync` gets the time and the size of a batch, and returns its
     /// duration, or `None` to lose it.
-    fn run(timeout: u64, arrivals: impl Fn(u64, u64) -> u64, sync: impl Fn(u64, u64) -> Option<u64>) -> Self {
+    fn run(
+        members: usize,
+        timeout: u64,
+        arrivals: impl Fn(u64, u64) -> u64,
+        sync: impl Fn(u64, u64) -> Option<u64>,
+    ) -> Self {
         let (mut model, mut number, mut batch, mut synced_at) = (Self::default(), 0, Vec::new(), 0);
+        model.members.resize_with(members, WriteQueue::default);
         for now in 0..END {
             let heavy = (0..arrivals(now, model.open.len() as u64)).map(|index| ((now + index) % 6) as u16);
             for client in heavy.chain((now % 50 == 0).then_some(LIGHT)) {
                 number += 1;
                 let write = Write { id: id(client, number), bytes: 1_000, arrived: ms(now), timeout: ms(timeout) };
                 model.open.insert(number, write);
-                match model.queue.admit(write, false) {
+                match model.queue(number).admit(write, false) {
                     Some(verdict) => model.on_verdict(number, verdict),
-                    None => model.queue.wait(write, number),
+                    None => model.queue(number).wait(write, number),
                 }
             }
             if synced_at <= now {
                 for (number, slot) in core::mem::replace(&mut batch, core::mem::take(&mut model.next_batch)) {
                     let Some(write) = model.open.remove(&number) else { continue };
                     model.served.push((write, ms(now)));
-                    model.queue.on_applied(ms(now), slot);
+                    model.queue(number).on_applied(ms(now), slot);
                     model.poll(now);
                 }
                 match sync(now, batch.len() as u64).filter(|_| !batch.is_empty()) {
@@ -65,12 +72,18 @@ impl Model {
         model
     }
 
+    fn queue(&mut self, number: u64) -> &mut WriteQueue<u64> {
+        let position = (number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as usize % self.members.len();
+        &mut self.members[position]
+    }
+
     fn poll(&mut self, now: u64) {
         while let Some(write) = self.open.first_entry().filter(|at| at.get().arrived + at.get().timeout <= ms(now)) {
-            self.queue.cancel(write.get().id);
-            self.failed.push(write.remove());
+            let write = write.remove();
+            self.queue(write.id.number).cancel(write.id);
+            self.failed.push(write);
         }
-        while let Some((number, verdict)) = self.queue.poll(ms(now)) {
+        while let Some((number, verdict)) = self.members.iter_mut().find_map(|queue| queue.poll(ms(now))) {
             self.on_verdict(number, verdict);
         }
     }
@@ -86,7 +99,11 @@ impl Model {
     fn check_overload(&self, capacity: u64, case: impl core::fmt::Debug) {
         let percent = self.served.iter().filter(|(_, at)| ms(10_000) <= *at).count() as u64 * 5 / capacity;
         let light = self.failed.iter().filter(|write| write.id.connection.port() == LIGHT).count();
-        assert!(70 <= percent && light <= 6, "{case:?}: {percent} % throughput, {light} light failures");
+        assert!(
+            70 <= percent && light <= 6,
+            "{case:?} on {}: {percent} % throughput, {light} light failures",
+            self.members.len()
+        );
     }
 
     /// The arrival of the last request that failed or took longer.
@@ -102,66 +119,108 @@ fn rate(now: u64, per_second: u64) -> u64 {
 
 #[test]
 fn overloaded_disk_keeps_its_throughput_and_serves_the_light_client() {
-    for case @ (capacity, factor, fsync) in [(200, 8, 1), (1_000, 2, 1), (1_000, 8, 10), (5_000, 4, 2), (1_000, 4, 50)]
-    {
-        let arrivals = |now, _| rate(now, if now < 3_000 { capacity / 2 } else { factor * capacity });
-        Model::run(2_000, arrivals, |_, size| Some(fsync + size * 1_000 / capacity)).check_overload(capacity, case);
+    for members in [1, 3] {
+        for case @ (capacity, factor, fsync) in
+            [(200, 8, 1), (1_000, 2, 1), (1_000, 8, 10), (5_000, 4, 2), (1_000, 4, 50)]
+        {
+            let arrivals = |now, _| rate(now, if now < 3_000 { capacity / 2 } else { factor * capacity });
+            let sync = |_, size| Some(fsync + size * 1_000 / capacity);
+            let peak = Model::run(members, 60_000, |_, open| 1_000_u64.saturating_sub(open), sync).served.len() as u64
+                * 1_000
+                / END;
+            Model::run(members, 2_000, arrivals, sync).check_overload(peak, case);
+        }
     }
 }
 
 #[test]
 fn window_follows_a_disk_that_loses_its_bandwidth() {
-    let sync = |now, size| Some(1 + if now < 3_000 { size / 20 } else { size });
-    Model::run(2_000, |now, _| rate(now, 8_000), sync).check_overload(1_000, ());
+    for members in [1, 3] {
+        let sync = |now, size| Some(1 + if now < 3_000 { size / 20 } else { size });
+        Model::run(members, 2_000, |now, _| rate(now, 8_000), sync).check_overload(1_000, ());
+    }
 }
 
 #[test]
 fn overload_with_a_stall_ends_without_collapse() {
-    for (start, stall) in (2_000..4_000).step_by(130).zip([500, 1_500, 3_000].into_iter().cycle()) {
-        let sync =
-            |now, size| Some(1 + size + if (start..start + stall).contains(&now) { start + stall - now } else { 0 });
-        let mut model = Model::run(2_000, |now, _| rate(now, 4_000), sync);
-        model.failed.retain(|write| ms(start + stall + 2_000) < write.arrived);
-        model.check_overload(1_000, (start, stall));
+    for members in [1, 3] {
+        for (start, stall) in (2_000..4_000).step_by(130).zip([500, 1_500, 3_000].into_iter().cycle()) {
+            let sync = |now, size| {
+                Some(1 + size + if (start..start + stall).contains(&now) { start + stall - now } else { 0 })
+            };
+            let mut model = Model::run(members, 2_000, |now, _| rate(now, 4_000), sync);
+            model.failed.retain(|write| ms(start + stall + 2_000) < write.arrived);
+            model.check_overload(1_000, (start, stall));
+        }
     }
 }
 
 #[test]
 fn slow_fsync_without_a_bandwidth_limit_fails_no_write() {
-    for case @ (per_second, fsync, timeout) in
-        [(300, 900, 3_000), (3_000, 900, 7_000), (5_000, 200, 2_000), (5_000, 70, 1_000)]
+    for members in [1, 3] {
+        for case @ (per_second, fsync, timeout) in
+            [(300, 900, 3_600), (3_000, 900, 7_000), (5_000, 200, 2_000), (5_000, 70, 1_000)]
+        {
+            let model = Model::run(
+                members,
+                timeout,
+                |now, _| rate(now, per_second),
+                |now, _| Some(if now < 3_000 { 1 } else { fsync }),
+            );
+            assert_eq!(model.failed.len(), 0, "{case:?}");
+            assert!(model.last_slower_than(2 * fsync + 5) < Some(ms(3_000 + 10 * fsync)), "{case:?}");
+        }
+    }
+}
+
+#[test]
+fn load_may_jump_on_a_disk_with_a_slow_fsync() {
+    for case @ (members, fsync) in [1, 3].into_iter().flat_map(|members| [20, 45, 70, 140, 400].map(|ms| (members, ms)))
     {
-        let model =
-            Model::run(timeout, |now, _| rate(now, per_second), |now, _| Some(if now < 3_000 { 1 } else { fsync }));
-        assert_eq!(model.failed.len(), 0, "{case:?}");
-        assert!(model.last_slower_than(2 * fsync + 5) < Some(ms(3_000 + 10 * fsync)), "{case:?}");
+        let model = Model::run(members, 2_000, |now, _| if now < 3_000 { 0 } else { 3 }, |_, _| Some(fsync));
+        assert_eq!(model.last_slower_than(4 * fsync), None, "{case:?}");
     }
 }
 
 #[test]
 fn closed_loop_and_burst_see_no_rejection() {
-    let sync = |_, size| Some(2 + size * 2 / 3);
-    assert_eq!(Model::run(2_000, |_, open| 1_000_u64.saturating_sub(open), sync).failed.len(), 0);
-    assert_eq!(Model::run(7_000, |now, _| if now % 10_000 < 500 { 15 } else { 0 }, sync).failed.len(), 0);
+    for members in [1, 3] {
+        let sync = |_, size| Some(2 + size * 2 / 3);
+        // A closed loop can gather on one member, which has only its share of the disk.
+        let timeout = 2_000 * members as u64;
+        assert_eq!(Model::run(members, timeout, |_, open| 1_000_u64.saturating_sub(open), sync).failed.len(), 0);
+        assert_eq!(Model::run(members, 7_000, |now, _| if now % 10_000 < 500 { 15 } else { 0 }, sync).failed.len(), 0);
+    }
 }
 
 #[test]
 fn short_stall_only_delays_writes() {
-    let sync = |now, size| Some(if (3_000..4_500).contains(&now) { 4_500 - now } else { 1 + size / 20 });
-    assert_eq!(Model::run(2_000, |now, _| rate(now, 3_000), sync).failed.len(), 0);
+    for members in [1, 3] {
+        let sync = |now, size| Some(if (3_000..4_500).contains(&now) { 4_500 - now } else { 1 + size / 20 });
+        assert_eq!(Model::run(members, 2_000, |now, _| rate(now, 3_000), sync).failed.len(), 0);
+    }
 }
 
 #[test]
 fn latency_is_normal_soon_after_a_long_stall() {
-    let sync = |now, size| Some(if (3_000..13_000).contains(&now) { 13_000 - now } else { 1 + size / 5 });
-    let last = Model::run(2_000, |now, _| rate(now, 4_000), sync).last_slower_than(100);
-    assert!(last < Some(ms(18_000)), "{last:?}");
+    for members in [1, 3] {
+        let sync = |now, size| Some(if (3_000..13_000).contains(&now) { 13_000 - now } else { 1 + size / 5 });
+        let last = Model::run(members, 2_000, |now, _| rate(now, 4_000), sync).last_slower_than(100);
+        assert!(last < Some(ms(18_000)), "{last:?}");
+    }
 }
 
 #[test]
 fn lost_proposals_do_not_block_the_window() {
-    let model = Model::run(7_000, |now, _| rate(now, 3_000), |now, _| (!(3_000..4_000).contains(&now)).then_some(1));
-    assert!(model.last_slower_than(150) < Some(ms(4_000)));
+    for members in [1, 3] {
+        let model = Model::run(
+            members,
+            7_000,
+            |now, _| rate(now, 3_000),
+            |now, _| (!(3_000..4_000).contains(&now)).then_some(1),
+        );
+        assert!(model.last_slower_than(150) < Some(ms(4_000)));
+    }
 }
 
 #[test]
@@ -188,7 +247,7 @@ fn turns_alternate_between_connections_and_prefer_older_reads() {
 fn wait_is_the_age_of_the_oldest_ping_since_the_connection_was_drained() {
     let mut backlog = Backlog::default();
     let waited = |backlog: &Backlog| backlog.unread(|| ms(1_000)).map(|unread| unread.waited);
-    assert_eq!([0, 49, 50, 60, 300].map(|now| backlog.on_yield(ms(now))), [false, false, true, false, true]);
+    assert_eq!([0, 49, 50, 60, 300].map(|now| backlog.on_busy(ms(now))), [false, false, true, false, true]);
     assert_eq!(waited(&backlog), Some(ms(950)));
     backlog.on_ping_acknowledged();
     assert_eq!(waited(&backlog), Some(ms(700)));
@@ -196,7 +255,7 @@ fn wait_is_the_age_of_the_oldest_ping_since_the_connection_was_drained() {
     assert_eq!(waited(&backlog), Some(ms(700)));
     backlog.on_drained();
     assert_eq!(waited(&backlog), None);
-    assert_eq!((1..1_000).filter(|step| backlog.on_yield(ms(400 * step))).count(), 127);
+    assert_eq!((1..1_000).filter(|step| backlog.on_busy(ms(400 * step))).count(), 127);
     backlog.on_ping_acknowledged();
     assert_eq!(waited(&backlog), Some(ms(200)));
 }

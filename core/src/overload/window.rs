@@ -13,7 +13,7 @@ use crate::mutants::mutated;
 
 const SIZE_MIN: u64 = 32 << 10;
 /// With less in flight, the pipeline counts as empty.
-const DRAINED: u64 = 4 << 10;
+const DRAINED: u64 = 12 << 10;
 const QUEUEING_MAX: Duration = Duration::from_millis(150);
 /// With no more queueing, the window does not apply. An overload adds several times as much before it shows.
 const ON_TIME_MAX: Duration = Duration::from_millis(50);
@@ -23,6 +23,8 @@ const SMOOTHING: Duration = Duration::from_secs(1);
 const BASE_FACTOR: u32 = 3;
 /// Per round trip.
 const GROWTH_MAX: u64 = 4;
+/// As in TCP, an additive increase lets the members' windows converge to equal shares.
+const INCREMENT: u64 = 4 << 10;
 const DRAIN_INTERVAL_MIN: Duration = Duration::from_secs(2);
 const PROBE_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
@@ -34,6 +36,8 @@ pub struct Slot {
     position: u64,
     /// The cost that was in flight before it.
     ahead: u64,
+    /// Since when the pipeline had been working on that cost.
+    ahead_since: Duration,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -123,13 +127,14 @@ impl Window {
         self.sent += cost;
         // Probes add at most 1 MB per second.
         self.probe_at = now + self.target().min(PROBE_INTERVAL_MAX) + Duration::from_micros(cost);
-        Slot { sent_at: now, position: self.sent, ahead }
+        Slot { sent_at: now, position: self.sent, ahead, ahead_since: self.oldest.max(self.last.at) }
     }
 
     pub(super) fn on_completed(&mut self, now: Duration, slot: Slot, has_queue: bool) {
         if slot.position <= self.last.slot.position {
             return;
         }
+        let interval = now.saturating_sub(self.last.at);
         (self.last, self.oldest) = (Completion { slot, at: now }, slot.sent_at);
         let (latency, target) = (now.saturating_sub(slot.sent_at), self.target());
         self.probe_at = self.probe_at.max(now + target.min(PROBE_INTERVAL_MAX));
@@ -140,12 +145,16 @@ impl Window {
         if has_drained && slot.ahead < SIZE_MIN || is_outlier && slot.ahead < DRAINED && self.throughput.saturated == 0
         {
             self.on_base_latency(now, latency);
+        } else if slot.ahead < SIZE_MIN && !has_queue && self.throughput.saturated == 0 {
+            // Slowly, because the first batches of an overload look the same.
+            self.base = latency.min(self.base + interval.min(latency) / 8);
         }
         if self.draining_since.is_none() {
             self.measure_throughput(has_queue);
-            let by_latency = scale(slot.ahead, self.target(), latency).min(GROWTH_MAX * slot.ahead);
+            let by_latency =
+                scale(slot.ahead, self.target(), now.saturating_sub(slot.ahead_since)).min(GROWTH_MAX * slot.ahead);
             let by_throughput = scale(self.throughput.per_second, self.target(), Duration::from_secs(1));
-            self.size = by_latency.max(by_throughput);
+            self.size = by_latency.max(by_throughput) + INCREMENT;
             if 0 < self.throughput.saturated {
                 self.size = self.size.min(2 * by_throughput);
             }
@@ -153,18 +162,21 @@ impl Window {
     }
 
     fn on_base_latency(&mut self, now: Duration, mut latency: Duration) {
-        let unconfirmed = self.unconfirmed_base.take();
-        if self.target() < latency {
-            // After a single stall, a large window would let the whole overload in. So measure once more.
-            if 0 < self.throughput.saturated && unconfirmed.is_none() {
-                (self.unconfirmed_base, self.draining_since) = (Some(latency), Some(now));
+        latency = latency.min(self.unconfirmed_base.take().unwrap_or(latency));
+        let is_saturated = 0 < self.throughput.saturated;
+        if 2 * self.base + ON_TIME_MAX < latency {
+            // A single stall or another member's backlog looks the same, and a larger window would add to either. So keep
+            // draining until the other members have drained too. From then on, they drain at the same times.
+            let duration = DRAIN_INTERVAL_MIN + 3 * latency.max(self.target());
+            if is_saturated && self.draining_since.is_some_and(|since| now < since + duration) {
+                self.unconfirmed_base = Some(latency);
                 return;
             }
-            latency = latency.min(unconfirmed.unwrap_or(latency));
             // Load did not cause this delay, so the earlier throughput still holds.
-            self.throughput.since = self.last;
+            (self.base, self.throughput.since) = (latency, self.last);
+        } else if !is_saturated {
+            self.base = latency;
         }
-        self.base = latency;
         if self.draining_since.take().is_some() {
             self.drained_at = now;
         }

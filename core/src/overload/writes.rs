@@ -5,6 +5,7 @@
 use core::net::SocketAddr;
 use core::time::Duration;
 
+use super::backlog::Unread;
 use super::fair_queue::FairQueue;
 pub use super::window::Slot;
 use super::window::Window;
@@ -12,8 +13,6 @@ use super::{RequestId, wait_max};
 
 /// The fixed cost of a write, in bytes.
 const OVERHEAD: u64 = 1 << 10;
-/// A connection with no more waiting writes is not the cause of a lack of memory.
-const LIGHT_REQUESTS_MAX: usize = 16;
 const SHEDDING_HOLD: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
@@ -61,18 +60,29 @@ impl<T> WriteQueue<T> {
         self.window.on_blocked(now);
         let flow = self.queue.flow(write.id.connection)?;
         // Light clients would otherwise wait for memory, before they reach this queue.
-        let is_heavy = LIGHT_REQUESTS_MAX < flow.requests.len() && self.queue.cost / 2 <= self.queue.cost_ahead(flow);
+        let is_heavy = flow.is_heavy && self.queue.cost / 2 <= self.queue.cost_ahead(flow);
         (is_memory_low && is_heavy || self.sheds(now, write.id.connection, write.timeout)).then_some(Verdict::Reject)
     }
 
     /// Whether a new write of this connection would wait too long, whatever its size.
     pub fn sheds(&mut self, now: Duration, connection: SocketAddr, timeout: Duration) -> bool {
-        let Some(flow) = self.queue.flow(connection) else { return false };
-        let limit = wait_max(timeout, self.waiting());
+        let Some(flow) = self.queue.flow(connection).filter(|flow| flow.is_heavy) else {
+            return false;
+        };
+        let limit = wait_max(timeout, self.waiting(), now < self.sheds_until);
         // Only a measured wait starts the shedding. The estimate then keeps the queue at a steady length.
         let is_late = || flow.requests.values().take(1).any(|(_, (oldest, _))| oldest.arrived + limit < now);
         let sheds = (now < self.sheds_until || is_late())
             && Some(limit) < self.window.time_for(now, self.queue.cost_ahead(flow));
+        self.hold(now, sheds)
+    }
+
+    /// Whether a request of any kind has waited too long in its connection.
+    pub fn sheds_unread(&mut self, now: Duration, unread: Unread, timeout: Duration) -> bool {
+        self.hold(now, unread.is_too_late(timeout, now < self.sheds_until))
+    }
+
+    fn hold(&mut self, now: Duration, sheds: bool) -> bool {
         if sheds {
             self.sheds_until = now + SHEDDING_HOLD;
         }
@@ -98,6 +108,7 @@ impl<T> WriteQueue<T> {
             // Under overload the oldest write is always about to time out, and serving it would help no client.
             let margin = (3 * self.window.target()).min(oldest.timeout / 2);
             if oldest.arrived + oldest.timeout < now + margin && self.window.time_for(now, 0).is_some() {
+                self.hold(now, true);
                 return self.queue.remove(id).map(|(_, waiter)| (waiter, Verdict::Reject));
             }
         } else if self.window.needs_probe(now) {

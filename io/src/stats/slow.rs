@@ -54,8 +54,7 @@ impl SlowApplies {
 pub struct LineLimit(Mutex<Option<(Instant, u32)>>);
 
 impl LineLimit {
-    /// etcd starts to sample its log at the same rate.
-    const PER_SECOND: u32 = 100;
+    const PER_SECOND: u32 = 20;
 
     pub fn admit(&self) -> bool {
         let mut period = self.0.lock().expect("lock poisoned");
@@ -97,4 +96,18 @@ pub fn describe_range(key: &Bytes, range_end: &Bytes) -> String {
 pub fn excerpt(text: &[u8]) -> String {
     let ellipsis = if text.len() > EXCERPT_BYTES { "…" } else { "" };
     format!("{}{ellipsis}", text[..text.len().min(EXCERPT_BYTES)].escape_ascii())
+}
+
+#[cfg(all(test, not(madsim)))]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_requests_are_logged_up_to_a_limit_per_second() {
+        let limit = LineLimit::default();
+        for _ in 0..2 {
+            assert_eq!((0..1_000).filter(|_| limit.admit()).count(), 20);
+            tokio::time::advance(Duration::from_secs(1)).await;
+        }
+    }
 }

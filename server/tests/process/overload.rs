@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use detcd_proto::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
+use tokio::io::AsyncWriteExt as _;
 use tokio::runtime::Builder;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
@@ -126,4 +127,30 @@ async fn priority_request_gate_admits_revocations_during_flood() {
     let _guard = FLOOD_LOCK.lock().await;
     assert!(rejects_revocations_during_flood("--feature-gates=PriorityRequest=false").await);
     assert!(!rejects_revocations_during_flood("--feature-gates=PriorityRequest=true").await);
+}
+
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+}
+
+/// The client acknowledges no ping, as if the acknowledgement waited behind its requests.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reads_that_wait_in_their_connection_are_shed_and_their_host_is_named() {
+    const RANGE: &[u8] = b"\x83\x86\x04\x16/etcdserverpb.KV/Range\x0f\x10\x10application/grpc\0\x0cgrpc-timeout\x0350m";
+    let _guard = FLOOD_LOCK.lock().await;
+    let cluster = Cluster::start_with_flags(1, &[]).await;
+    let test_dir = &cluster.nodes[0].test_dir;
+    let socket = tokio::net::TcpStream::connect(("127.0.0.1", test_dir.client_port)).await.unwrap();
+    let (mut input, mut output) = socket.into_split();
+    tokio::spawn(async move { tokio::io::copy(&mut input, &mut tokio::io::sink()).await });
+    let mut bytes =
+        [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(4, 0, 0, &[]), &frame(8, 0, 0, &[64, 0, 0, 0])].concat();
+    for stream in (1..400_000).step_by(2) {
+        bytes.extend([frame(1, 4, stream, RANGE), frame(0, 1, stream, b"\0\0\0\0\x03\x0a\x01k")].concat());
+    }
+    output.write_all(&bytes).await.unwrap();
+    let metrics = test_dir.wait_for_metric(r#"etcd_server_client_requests_shed_total{client="127.0.0.1"}"#).await;
+    assert!(!metrics.contains(r#"etcd_server_requests_shed_total{queue="connection"} 0"#));
+    test_dir.wait_for_log("this member is overloaded").await;
+    assert!(test_dir.get(test_dir.client_port, "/readyz").starts_with("HTTP/1.1 200"));
 }

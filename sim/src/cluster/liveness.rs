@@ -118,7 +118,7 @@ pub(super) struct Run {
     pub(super) samples: Arc<Mutex<Vec<Sample>>>,
 }
 
-fn options(seed: u64, members: usize) -> Options {
+pub(super) fn options(seed: u64, members: usize) -> Options {
     let mut options = Options { kind: Kind::Cluster, seed, ..crate::sweep::scenario(false) };
     options.features = Features::preset(options.kind, seed);
     (options.member.segment_bytes, options.member.snapshot_entries) = (4 << 20, 100_000);
@@ -147,7 +147,7 @@ pub fn run_scenario(seed: u64, mutant: Option<Mutant>, output: TraceOutput) -> R
     let (size, scenario, rng) = draw(seed);
     let description = describe(seed);
     let result = run_on_thread(seed, move || async move {
-        let mut run = Run::start(seed, size, rng, mutant, output).await?;
+        let mut run = Run::start(options(seed, size), rng, mutant, output).await?;
         match scenario {
             Scenario::Minority(sick) => run.with_sick_minority(&sick).await,
             Scenario::AllDisksSlow(millis) => run.with_all_disks_slow(millis).await,
@@ -172,13 +172,12 @@ type Arrivals = Arc<Mutex<Vec<Duration>>>;
 
 impl Run {
     pub(super) async fn start(
-        seed: u64,
-        size: usize,
+        options: Options,
         rng: Entropy,
         mutant: Option<Mutant>,
         output: TraceOutput,
     ) -> Result<Self, Violation> {
-        let options = options(seed, size);
+        let size = options.cluster.members;
         let (trace, recorder) = (Trace::new(output), Recorder::default());
         let mut cluster = Cluster::new(&options, mutant, &trace, &recorder);
         let context = client_context(&options, &cluster.worlds, &trace, &recorder);

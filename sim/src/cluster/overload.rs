@@ -20,6 +20,7 @@ use crate::mutants::Mutant;
 use crate::random::{pick, rng_for};
 use crate::record::TraceOutput;
 use crate::record::leases::now;
+use crate::supervise::{Members as _, run_on_thread};
 
 const DURATION: Duration = Duration::from_secs(12);
 /// Throughput counts from this time on.
@@ -67,8 +68,11 @@ struct Outcomes {
 pub fn run_scenario(seed: u64, mutant: Option<Mutant>, output: TraceOutput) -> Result<(), Violation> {
     let mut rng = rng_for(seed, "load");
     let scenario = Scenario::draw(&mut rng);
-    let result = crate::supervise::run_on_thread(seed, move || async move {
-        let mut run = Run::start(seed, scenario.members, rng, mutant, output).await?;
+    let result = run_on_thread(seed, move || async move {
+        let mut options = super::liveness::options(seed, scenario.members);
+        // A new segment takes several syncs, so small ones would limit the bandwidth.
+        options.member.segment_bytes = 64_000_000;
+        let mut run = Run::start(options, rng, mutant, output).await?;
         overload(&mut run, scenario).await?;
         run.check_writes().await
     });

@@ -41,7 +41,8 @@ pub(super) trait Host: Send {
     /// A cheap check that precedes [`Self::sheds`].
     fn may_shed(&self) -> bool;
     fn sheds(&self, method: Method, timeout: Option<Duration>) -> bool;
-    fn send(&self, frames: &[u8]);
+    /// Also gets the number of requests and data bytes that were dropped.
+    fn send(&self, frames: &[u8], requests: u32, bytes: u32);
 }
 
 #[derive(Clone)]
@@ -71,7 +72,8 @@ impl Host for ClientConnection {
         self.shedder.sheds(self.address, method, timeout, self.socket.unread())
     }
 
-    fn send(&self, frames: &[u8]) {
+    fn send(&self, frames: &[u8], requests: u32, bytes: u32) {
+        self.socket.discount(requests.into(), bytes.into());
         self.socket.insert_frames(frames);
     }
 }
@@ -87,15 +89,25 @@ pub(super) struct FrameShedder {
     streams: BTreeMap<u32, bool>,
     last_passed: u32,
     last_shed: u32,
+    dropped_requests: u32,
     dropped_data_bytes: u32,
     output: Vec<u8>,
 }
 
 impl FrameShedder {
     pub(super) fn new(host: impl Host + 'static) -> Self {
-        let (streams, last_passed, last_shed, dropped_data_bytes, output) = Default::default();
+        let (streams, last_passed, last_shed, dropped_requests, dropped_data_bytes, output) = Default::default();
         let table = Some(HeaderTable::default());
-        Self { host: Box::new(host), table, streams, last_passed, last_shed, dropped_data_bytes, output }
+        Self {
+            host: Box::new(host),
+            table,
+            streams,
+            last_passed,
+            last_shed,
+            dropped_requests,
+            dropped_data_bytes,
+            output,
+        }
     }
 
     /// Returns what h2 gets in place of the frame, if that differs.
@@ -112,7 +124,7 @@ impl FrameShedder {
                     let method = head.method.filter(|_| may_shed && !head.must_pass);
                     if method.is_some_and(|method| self.host.sheds(method, head.timeout())) {
                         table.withhold(&head);
-                        self.last_shed = frame.stream;
+                        (self.last_shed, self.dropped_requests) = (frame.stream, self.dropped_requests + 1);
                         self.streams.insert(frame.stream, false);
                         return Ok(Some(Vec::new()));
                     }
@@ -157,12 +169,13 @@ impl FrameShedder {
 
     /// Sends the responses to one read, and returns its share of the connection's flow-control window.
     pub(super) fn flush(&mut self) {
-        if 0 < self.dropped_data_bytes {
-            let increment = std::mem::take(&mut self.dropped_data_bytes);
-            self.output.extend(frame(WINDOW_UPDATE, 0, 0, &increment.to_be_bytes()));
+        let (requests, bytes) =
+            (std::mem::take(&mut self.dropped_requests), std::mem::take(&mut self.dropped_data_bytes));
+        if 0 < bytes {
+            self.output.extend(frame(WINDOW_UPDATE, 0, 0, &bytes.to_be_bytes()));
         }
-        if !self.output.is_empty() {
-            self.host.send(&std::mem::take(&mut self.output));
+        if 0 < requests || !self.output.is_empty() {
+            self.host.send(&std::mem::take(&mut self.output), requests, bytes);
         }
     }
 }

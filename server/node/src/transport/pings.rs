@@ -123,10 +123,10 @@ impl PingEnforcer {
         (STRIKES_MAX < self.strikes && self.sent.is_at_frame_boundary()).then(|| self.goaway_frame())
     }
 
-    /// The connection yields with unread input. Returns a frame to send, if one is due.
-    pub(super) fn on_yield(&mut self, now: Duration) -> Option<&'static [u8]> {
+    /// Much input was read without a pause. Returns a frame to send, if one is due.
+    pub(super) fn on_busy(&mut self, now: Duration) -> Option<&'static [u8]> {
         // h2 sends its SETTINGS before it reads a request.
-        (0 < self.last_stream && self.backlog.on_yield(now)).then_some(BACKLOG_PING)
+        (0 < self.last_stream && self.backlog.on_busy(now)).then_some(BACKLOG_PING)
     }
 
     pub(super) const fn is_between_sent_frames(&self) -> bool {

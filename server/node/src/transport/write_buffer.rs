@@ -50,8 +50,10 @@ struct Shared {
     goaway_sent: bool,
     /// Whether a flush sends the buffer. Otherwise it is a no-op.
     flush_enabled: bool,
-    /// Since the connection last yielded or was drained.
+    /// In this poll, with a discount for shed requests.
     read_bytes: u64,
+    /// Since the socket was last drained, or the connection was reported as busy.
+    busy_bytes: u64,
     opened: Instant,
 }
 
@@ -67,6 +69,7 @@ impl BufferedSocket {
             goaway_sent: false,
             flush_enabled: false,
             read_bytes: 0,
+            busy_bytes: 0,
             inserted: Vec::new(),
             opened: Instant::now(),
         };
@@ -91,16 +94,13 @@ impl BufferedSocket {
 
     /// Ends a poll. Returns whether reading had reached its limit, in which case no wakeup is registered for it.
     pub(crate) fn resume_reading(&self) -> bool {
+        std::mem::take(&mut self.lock().read_bytes) >= READ_BYTES_MAX
+    }
+
+    /// Shedding is cheap. At the pace of the connections that are served, this one would never clear its backlog.
+    pub(crate) fn discount(&self, requests: u64, bytes: u64) {
         let mut shared = self.lock();
-        if shared.read_bytes < READ_BYTES_MAX {
-            return false;
-        }
-        shared.read_bytes = 0;
-        let now = shared.opened.elapsed();
-        if let Some(ping) = shared.pings.on_yield(now) {
-            shared.inserted.extend(ping);
-        }
-        true
+        shared.read_bytes = shared.read_bytes.saturating_sub((bytes + requests * REQUEST_BYTES) / 32 * 31);
     }
 
     /// After a GOAWAY, drains the input so that the client can read the reason. Closing a socket with unread input
@@ -142,6 +142,14 @@ impl BufferedSocket {
 }
 
 impl Shared {
+    fn on_read(&mut self, bytes: u64) {
+        (self.read_bytes, self.busy_bytes) = (self.read_bytes + bytes, self.busy_bytes + bytes);
+        if READ_BYTES_MAX <= self.busy_bytes {
+            self.busy_bytes = 0;
+            self.inserted.extend(self.pings.on_busy(self.opened.elapsed()).unwrap_or_default());
+        }
+    }
+
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
             if self.buffer.len() < BUFFER_BYTES_MAX && !self.goaway_sent && self.pings.is_between_sent_frames() {
@@ -180,14 +188,15 @@ impl AsyncRead for BufferedSocket {
             }
             let (before, requests) = (read_buf.filled().len(), shared.pings.backlog.requests());
             if Pin::new(&mut shared.socket).poll_read(context, read_buf)?.is_pending() {
-                if 0 < std::mem::take(&mut shared.read_bytes) {
+                if 0 < std::mem::take(&mut shared.busy_bytes) {
                     shared.pings.backlog.on_drained();
                 }
                 return Poll::Pending;
             }
             let bytes = &read_buf.filled()[before..];
             let goaway = shared.pings.on_received(bytes, self.streams.load(Ordering::Relaxed));
-            shared.read_bytes += bytes.len() as u64 + REQUEST_BYTES * (shared.pings.backlog.requests() - requests);
+            let requests = shared.pings.backlog.requests() - requests;
+            shared.on_read(bytes.len() as u64 + requests * REQUEST_BYTES);
             let Some(goaway) = goaway else { return Poll::Ready(Ok(())) };
             read_buf.set_filled(before);
             shared.buffer.extend_from_slice(&goaway);

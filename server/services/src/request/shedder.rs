@@ -184,13 +184,13 @@ impl Shedder {
 
     /// Decides from its headers alone whether to reject a request, and counts that rejection.
     pub fn sheds(&self, client: SocketAddr, method: Method, timeout: Option<Duration>, unread: Option<Unread>) -> bool {
-        let timeout = self.limit(timeout);
-        if unread.is_some_and(|unread| unread.is_too_late(timeout)) {
+        let (now, timeout) = (self.epoch.elapsed(), self.limit(timeout));
+        if unread.is_some_and(|unread| lock(&self.writes).sheds_unread(now, unread, timeout)) {
             self.record(Queue::Connection, client);
             return true;
         }
         let left = timeout.saturating_sub(unread.map_or(Duration::ZERO, |unread| unread.waited));
-        let sheds = method == Method::Write && lock(&self.writes).sheds(self.epoch.elapsed(), client, left);
+        let sheds = method == Method::Write && lock(&self.writes).sheds(now, client, left);
         if sheds {
             self.record(Queue::Writes, client);
         }

@@ -160,6 +160,31 @@ async fn last_backup_does_not_claim_a_revision_that_the_store_could_not_commit()
     assert!(segments.iter().all(|segment| segment.millis <= outdated_millis), "{segments:?}");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forwarded_proposals_wait_for_a_leader_that_cannot_apply() {
+    // With this timeout, the leader does not hand over during the test.
+    let (cluster, _) = start_with(&["--election-timeout=20000", "--memory-budget=64MiB"]).await;
+    let (leader, follower) = (&cluster.nodes[cluster.leader().await], &cluster.nodes[cluster.follower().await]);
+    delay(leader, 0, HANG_MILLIS);
+    for _ in 0..10 {
+        follower.put("a", &"1".repeat(1_000_000)).await;
+    }
+    let writer = async |_| {
+        for _ in 0..40 {
+            let (mut kv, put) = (follower.kv(), pb::PutRequest { key: "a".into(), ..Default::default() });
+            if tokio::time::timeout(Duration::from_secs(3), kv.put(put)).await.is_err() {
+                break;
+            }
+        }
+    };
+    futures_util::future::join_all((0..200).map(writer)).await;
+    let mut maintenance = pb::maintenance_client::MaintenanceClient::new(leader.channel.clone());
+    let status = maintenance.status(pb::StatusRequest {}).await.unwrap().into_inner();
+    assert!((1..5_000).contains(&(status.raft_index - status.raft_applied_index)), "{status:?}");
+    delay(leader, 0, 0);
+    follower.put("a", "2").await;
+}
+
 fn uploaded_changes(archive: &Path) -> Vec<Segment> {
     let timelines = archive.read_dir().unwrap().flatten();
     let objects = timelines.flat_map(|timeline| timeline.path().join("changes").read_dir()).flatten().flatten();

@@ -23,7 +23,7 @@ impl Host for OddTimeouts {
         timeout.is_some_and(|timeout| timeout.as_secs() % 2 == 1)
     }
 
-    fn send(&self, frames: &[u8]) {
+    fn send(&self, frames: &[u8], _: u32, _: u32) {
         self.0.lock().unwrap().extend(frames);
     }
 }
