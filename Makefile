@@ -69,7 +69,7 @@ KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2
   mutants model model-large model-explore porcupine porcupine-mutants fuzz fuzz-coverage conformance conformance-etcd \
   build-failpoints failpoints-test robustness \
   conformance-test upstream-tests clients corpus crash-test store-damage crash-images full-disk-test memory-drill upgrade-drill \
-  backup-drill lease-drill sick-drill proxy-drill alert-test alert-drill deploy-test install-test bench bench-kubernetes bench-smoke bench-startup same-answers second-opinion-mutants \
+  backup-drill lease-drill sick-drill overload-drill bench-overload bench-sick proxy-drill alert-test alert-drill deploy-test install-test bench bench-kubernetes bench-smoke bench-startup same-answers second-opinion-mutants \
   second-opinion kills full-disks model-larger start-times explore programs bench-raft bench-sick
 .PHONY: release release-test release-check deny portable-test test-quick check-extras mutants-scripted memory-limit-test
 
@@ -163,8 +163,8 @@ report-check: ## Check the simulator's HTML report in a browser (needs Chromium)
 mutants: ## Search for the injected bugs of a KIND, and update the scoreboard
 	$(SIM_MUTANTS) --kind $(KIND) --commit "$(COMMIT)" --scoreboard docs/internals/scoreboard.md
 
-mutants-scripted: ## Check that the failover, repair, recovery, backup and liveness scenarios detect their injected bugs
-	RUSTFLAGS="--cfg madsim --cfg mutants" cargo test --profile sim-quick --target-dir target/sim-mutants -p detcd-sim --test scenarios -- --nocapture refused_redial without_a_barrier broken_recovery broken_backup broken_availability
+mutants-scripted: ## Check that the failover, repair, recovery, backup, liveness and overload scenarios detect their injected bugs
+	RUSTFLAGS="--cfg madsim --cfg mutants" cargo test --profile sim-quick --target-dir target/sim-mutants -p detcd-sim --test scenarios -- --nocapture refused_redial without_a_barrier broken_recovery broken_backup broken_availability broken_shedding
 
 model: ## Model-check Raft and its mutants with Stateright
 	RUSTFLAGS="--cfg mutants --cfg verify" cargo test --target-dir target/model -p detcd-core --test raft_model
@@ -260,6 +260,9 @@ lease-drill: build ## Renew many leases through restarts, slow disks and slow li
 sick-drill: build ## Measure what clients see of a slow disk or a broken link on one member, beside etcd (ONLY, ARGS)
 	cd tests/conformance && go run ./cmd/drill sick -detcd $(RELEASE)/detcd $(if $(ONLY),-only '$(ONLY)') $(ARGS)
 
+overload-drill: build ## Offer more load than members can serve, beside etcd (ONLY, ARGS; needs root)
+	cd tests/conformance && go run ./cmd/drill overload -detcd $(RELEASE)/detcd $(if $(ONLY),-only '$(ONLY)') $(ARGS)
+
 alert-test: ## Test the alert rules (needs promtool)
 	promtool check config deploy/monitoring/prometheus.yml
 	promtool test rules deploy/monitoring/alerts.test.yml
@@ -282,12 +285,17 @@ bench: build ## Compare with ETCD (ROUNDS, ROWS, DATASET); updates docs/performa
 	mkdir -p $(dir $(BENCH_REPORT))
 	$(RELEASE)/detcd-bench --detcd $(RELEASE)/detcd --floor $(RELEASE)/detcd-floor $(if $(ETCD),--etcd $(ETCD)) --rounds $(ROUNDS) $(if $(ROWS),--rows '$(ROWS)') $(if $(DATASET),--dataset $(DATASET)) --out $(BENCH_REPORT)
 	$(if $(OUT),,./bench/figures.sh $(BENCH_REPORT) docs/performance.md "$(COMMIT)$(if $(IS_GUIDED), guided)")
-	$(if $(OUT)$(ROWS),,$(if $(and $(ETCD),$(shell command -v go)),$(MAKE) --no-print-directory -o build bench-sick))
+	$(if $(OUT)$(ROWS),,$(if $(and $(ETCD),$(shell command -v go)),$(MAKE) --no-print-directory -o build bench-sick $(if $(filter 0,$(shell id -u)),bench-overload)))
 
 bench-sick: build ## Run sick-drill, and update its figures in docs/performance.md (needs Go)
 	mkdir -p target
 	cd tests/conformance && go run ./cmd/drill sick -detcd $(RELEASE)/detcd >../../target/sick.md
 	./bench/sick-figures.sh target/sick.md docs/performance.md "$(COMMIT)"
+
+bench-overload: build ## Run overload-drill, and update its figures in docs/performance.md (needs Go and root)
+	mkdir -p target
+	cd tests/conformance && go run ./cmd/drill overload -detcd $(RELEASE)/detcd >../../target/overload.md
+	./bench/overload-figures.sh target/overload.md docs/performance.md "$(COMMIT)"
 
 bench-kubernetes: build ## Imitate Kubernetes (ETCD, NODES: 5000 or 100000, ROWS, OUT, ARGS: see detcd-bench --help)
 	$(RELEASE)/detcd-bench --detcd $(RELEASE)/detcd $(if $(ETCD),--etcd $(ETCD)) --rows '$(or $(ROWS),kubernetes load)' $(if $(NODES),--profile $(NODES)) $(if $(OUT),--out $(OUT)) $(ARGS)

@@ -519,3 +519,19 @@ tests:
               summary: "Member b2 of detcd is sick: disk."
               cause: It is much slower than its peers, or cut off from them. Clients may not notice until another member fails.
               next_step: Run `detcdctl endpoint status --cluster --explain`, and repair or replace the member.
+
+  - name: DetcdOverloaded names the client, and does not fire for one burst
+    interval: 30s
+    input_series:
+      - series: etcd_server_client_requests_shed_total{job="detcd", instance="a", client="10.0.0.7"}
+        values: 9 9 stale _x17 1+50x20
+    alert_rule_test:
+      - {alertname: DetcdOverloaded, eval_time: 4m}
+      - alertname: DetcdOverloaded
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {job: detcd, instance: a, client: 10.0.0.7, severity: warning}
+            exp_annotations:
+              summary: "a is overloaded, and sheds requests from 10.0.0.7."
+              cause: Clients send more than the CPU or the disks can serve. The heaviest get `too many requests`.
+              next_step: Run `detcdctl top`, and reduce that client's load or give the members more resources.

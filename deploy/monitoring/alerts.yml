@@ -111,6 +111,15 @@ groups:
           cause: It is much slower than its peers, or cut off from them. Clients may not notice until another member fails.
           next_step: Run `detcdctl endpoint status --cluster --explain`, and repair or replace the member.
 
+      - alert: DetcdOverloaded
+        expr: etcd_server_client_requests_shed_total{job=~".*etcd.*"} > 0
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is overloaded, and sheds requests from {{ $labels.client }}."
+          cause: Clients send more than the CPU or the disks can serve. The heaviest get `too many requests`.
+          next_step: Run `detcdctl top`, and reduce that client's load or give the members more resources.
+
       - alert: DetcdStoreNearQuota
         expr: etcd_mvcc_db_total_size_in_bytes{job=~".*etcd.*"} / etcd_server_quota_backend_bytes{job=~".*etcd.*"} > 0.8
         for: 5m

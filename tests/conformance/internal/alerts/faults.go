@@ -42,6 +42,7 @@ var faults = []fault{
 	},
 	{name: "lagging-member", clusters: mixedClusters, inject: stallDisk, detcdAlerts: []string{"DetcdMemberLags"}},
 	{name: "sick-member", clusters: []string{"ddd"}, inject: stallDisk, detcdAlerts: []string{"DetcdMemberSick"}},
+	{name: "overload", clusters: singleDetcd, inject: floodWithLists, detcdAlerts: []string{"DetcdOverloaded"}},
 	{name: "slow-network", clusters: []string{"dde"}, inject: slowNetwork, etcdAlerts: []string{"etcdMemberCommunicationSlow"}},
 	{
 		name: "quota", clusters: []string{"d", "e"}, flags: []string{"--quota-backend-bytes=67108864"}, inject: fillStore,

@@ -1,4 +1,4 @@
-// Process faults: crashes, lack of memory, failed starts and leader changes.
+// Process faults: crashes, lack of memory, overload, failed starts and leader changes.
 
 package alerts
 
@@ -11,6 +11,9 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"detcd.io/conformance/internal/ensemble"
 )
@@ -31,6 +34,24 @@ func changeLeaders(ctx context.Context, s *testEnv) error {
 		}
 	}
 	return nil
+}
+
+func floodWithLists(ctx context.Context, s *testEnv) error {
+	if err := s.putMegabytes(ctx, "listed/", 20); err != nil {
+		return err
+	}
+	flood, stop := context.WithCancel(ctx)
+	defer stop()
+	for range 100 {
+		go func() {
+			for flood.Err() == nil {
+				ctx, cancel := context.WithTimeout(flood, 200*time.Millisecond)
+				_, _ = s.target.Client.Get(ctx, "listed/", clientv3.WithPrefix())
+				cancel()
+			}
+		}()
+	}
+	return s.awaitData(ctx, "etcd_server_client_requests_shed_total")
 }
 
 func crashLoop(ctx context.Context, s *testEnv) error {

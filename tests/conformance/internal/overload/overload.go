@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"regexp"
+	"runtime/debug"
 	"slices"
 	"strings"
 	"syscall"
@@ -42,7 +43,7 @@ var (
 	twice, four, eight = load{"2x", 2, 0}, load{"4x", 4, 0}, load{"8x", 8, 0}
 
 	bottlenecks = []bottleneck{
-		{name: "cpu", cores: 0.1, request: mixed, loop: 1000, loads: []load{twice, eight, {"stall", 0.8, 10 * time.Second}}, required: 2},
+		{name: "cpu", cores: 0.1, request: mixed, loop: 1000, loads: []load{twice, four, eight, {"stall", 0.8, 10 * time.Second}}, required: 2},
 		{name: "disk", diskRate: 3 << 20, request: mixed, loop: 1000, loads: []load{four, eight}, required: 8},
 		{name: "apply", cores: 0.3, request: costlyTxn, loop: 100, loads: []load{four}, required: 2},
 		{name: "lists", cores: 0.2, request: list, loop: 12, loads: []load{twice}, required: 2},
@@ -56,6 +57,8 @@ func Run(ctx context.Context, binaries pair.Binaries, dir, only string, clusters
 	if err != nil {
 		return err
 	}
+	debug.SetGCPercent(800) // the generator shares the machine
+	debug.SetMemoryLimit(6 << 30)
 	fmt.Println("| Cluster | Limit | Load | Offered/s | In time/s | Rejected/s | Light client, % | Watch lag, ms | Leases lost | Elections | Failed probes | Recovery, s |")
 	fmt.Println("|---|---|---|" + strings.Repeat("--:|", 9))
 	var errs []error
