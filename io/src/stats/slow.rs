@@ -40,7 +40,7 @@ impl SlowApplies {
         let threshold = Duration::from_nanos(self.threshold_nanos.load(Ordering::Relaxed));
         if took > threshold {
             add(&self.count, 1);
-            if !self.lines.admit() {
+            if !self.lines.admit(took) {
                 return;
             }
             let request = request();
@@ -56,7 +56,11 @@ pub struct LineLimit(Mutex<Option<(Instant, u32)>>);
 impl LineLimit {
     const PER_SECOND: u32 = 20;
 
-    pub fn admit(&self) -> bool {
+    pub fn admit(&self, took: Duration) -> bool {
+        // Below the default thresholds, the operator has asked for many lines.
+        if took < Duration::from_millis(100) {
+            return true;
+        }
         let mut period = self.0.lock().expect("lock poisoned");
         period.take_if(|(started, _)| Duration::from_secs(1) <= started.elapsed());
         let (_, lines) = period.get_or_insert_with(|| (Instant::now(), 0));
@@ -106,7 +110,7 @@ mod tests {
     async fn slow_requests_are_logged_up_to_a_limit_per_second() {
         let limit = LineLimit::default();
         for _ in 0..2 {
-            assert_eq!((0..1_000).filter(|_| limit.admit()).count(), 20);
+            assert_eq!((0..1_000).filter(|_| limit.admit(Duration::from_secs(1))).count(), 20);
             tokio::time::advance(Duration::from_secs(1)).await;
         }
     }

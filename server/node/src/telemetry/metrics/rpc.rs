@@ -361,7 +361,7 @@ impl Call {
             let timeline = self.timeline.clone();
             self.rpcs.slowest.offer(SlowRequest { path, result: CODES[code], duration, ended, timeline });
         }
-        if duration > self.rpcs.slow_threshold && self.rpcs.slow_lines.admit() {
+        if duration > self.rpcs.slow_threshold && self.rpcs.slow_lines.admit(duration) {
             let (phases, hint) = self.timeline.explain(self.started + duration);
             let remote = self.timeline.client().map(|address| address.to_string());
             // The message and field names are etcd's.
