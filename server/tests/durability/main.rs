@@ -57,7 +57,8 @@ async fn put_is_acknowledged_only_after_its_sync() {
     settle().await;
     assert_eq!(storage.disk.syncs_started(), before + 1);
     assert!(!first.is_finished(), "its sync has not returned");
-    let others: Vec<_> = (1..=50).map(|number| node.put(value(number))).collect();
+    // So many fit into the smallest window of proposals.
+    let others: Vec<_> = (1..=25).map(|number| node.put(value(number))).collect();
     settle().await;
     assert_eq!(storage.disk.syncs_started(), before + 1, "one sync at a time");
 

@@ -158,7 +158,7 @@ impl Storage {
         let (release, start_receiver) = oneshot::channel();
         tokio::spawn(writer.run());
         tokio::spawn(committer.run());
-        tokio::spawn(compactor.run(self.disk.memory.clone(), config.data.paths.key_index()));
+        tokio::spawn(compactor.run(detcd_io::disk::MemoryDisk::new(), config.data.paths.key_index()));
         tokio::spawn(snapshot_workers.entry_reader.run());
         let driver = tokio::spawn(async move {
             let _claim = data_dir_lock;

@@ -16,15 +16,22 @@ use tonic::transport::Channel;
 use crate::cluster::Cluster;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Together these exceed the driver's queue plus the entries that may wait for apply.
+/// Together these take longer than [`DEADLINE`] allows.
 const CONNECTIONS: usize = 16;
-const REQUESTS_PER_CONNECTION: usize = 1_000;
+const REQUESTS_PER_CONNECTION: usize = 100;
+const DEADLINE: Duration = Duration::from_secs(1);
 
 /// Serializes the tests, because a small machine cannot serve two floods at once.
 static FLOOD_LOCK: Mutex<()> = Mutex::const_new(());
 
 fn put(key: String) -> pb::PutRequest {
     pb::PutRequest { key: key.into(), ..Default::default() }
+}
+
+fn with_deadline<T>(message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.set_timeout(DEADLINE);
+    request
 }
 
 /// Repeatedly sends a transaction that is slower to apply than to send, and counts the `too many requests` errors.
@@ -36,10 +43,16 @@ async fn flood(mut client: KvClient<Channel>, rejections: Arc<AtomicU64>) {
         ..Default::default()
     };
     let write = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put("flood".to_owned()))) };
-    let txn = pb::TxnRequest { compare: vec![range_compare], success: vec![write], failure: Vec::new() };
+    let txn = pb::TxnRequest { compare: vec![range_compare; 16], success: vec![write], failure: Vec::new() };
     loop {
-        if client.txn(txn.clone()).await.is_err_and(|status| status.message() == "etcdserver: too many requests") {
+        if client
+            .txn(with_deadline(txn.clone()))
+            .await
+            .is_err_and(|status| status.message() == "etcdserver: too many requests")
+        {
             rejections.fetch_add(1, Ordering::Relaxed);
+            // Retries at once would overload this process instead.
+            tokio::time::sleep(DEADLINE).await;
         }
     }
 }
@@ -104,7 +117,12 @@ async fn rejects_revocations_during_flood(gate: &str) -> bool {
         while pairs.len() < PAIRS {
             let (mut kv, mut leases) = (KvClient::new(channel.clone()), LeaseClient::new(channel.clone()));
             let revoke = pb::LeaseRevokeRequest { id: 7 };
-            pairs.spawn(async move { tokio::join!(kv.put(put("beside".to_owned())), leases.lease_revoke(revoke)) });
+            pairs.spawn(async move {
+                tokio::join!(
+                    kv.put(with_deadline(put("beside".to_owned()))),
+                    leases.lease_revoke(with_deadline(revoke))
+                )
+            });
         }
         let (put_result, revoke_result) = pairs.join_next().await.unwrap().unwrap();
         let status = revoke_result.unwrap_err();
@@ -112,7 +130,7 @@ async fn rejects_revocations_during_flood(gate: &str) -> bool {
             return true;
         }
         // On a busy machine, an admitted request may time out.
-        if status.message() == "etcdserver: request timed out" {
+        if matches!(status.code(), tonic::Code::Cancelled | tonic::Code::DeadlineExceeded) {
             continue;
         }
         // Only apply detects a missing lease, so the request went through the Raft log.

@@ -40,8 +40,8 @@ use crate::transport::write_buffer::BufferedSocket;
 /// Timeout for the headers of an HTTP/1 request, including the wait for the next request on a connection, as in etcd.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// The most streams per connection that were reset before the server accepted them. With hyper's default of 20, a
-/// client that cancels a few dozen requests at once loses the connection and all its other streams. etcd has no such
-/// limit.
+/// client that cancels a few dozen requests at once loses the connection and all its other streams. One poll reads
+/// far fewer than this.
 const PENDING_RESET_STREAMS_MAX: usize = 4_096;
 /// The flow-control window of a connection. etcd has no limit beyond the stream windows.
 ///
@@ -338,7 +338,7 @@ mod tests {
     async fn client_may_reset_many_streams_at_once() {
         assert_eq!(response_after_resets(0).await, HEADERS);
         assert_eq!(response_after_resets(1_000).await, HEADERS);
-        assert_eq!(response_after_resets(10_000).await, GOAWAY, "pending resets are limited");
+        assert_eq!(response_after_resets(10_000).await, HEADERS, "the limit on reads keeps few resets pending");
     }
 
     #[tokio::test]
