@@ -2,13 +2,19 @@
 //!
 //! Most of that backlog is in the client's buffers, where no socket option can see it. The acknowledgement of a ping
 //! waits in the same queue. So whatever is read before it was sent no later than the ping arrived.
+//!
+//! Large requests are different: clients send their headers at once, and interleave their data. The age of these
+//! uploads is measured instead.
 
-use alloc::collections::VecDeque;
+use alloc::collections::{BTreeMap, VecDeque};
 use core::time::Duration;
+
+use super::LIGHT_REQUESTS_MAX;
 
 const PING_INTERVAL: Duration = Duration::from_millis(50);
 /// Reached only by a wait beyond which everything is rejected anyway.
 const PINGS_MAX: usize = 128;
+const UPLOADS_MAX: usize = 4_096;
 /// The socket also runs empty while TCP refills it from the client's backlog, but not so often in a row.
 const DRAINS_MIN: u8 = 4;
 /// Renewals on the same connection wait for as long.
@@ -24,6 +30,9 @@ pub struct Backlog {
     /// Since it was last busy.
     drains: u8,
     ping_due: Option<Duration>,
+    /// By stream, about when each incomplete upload began. Empty unless the connection is busy.
+    uploads: BTreeMap<u32, Duration>,
+    newest_upload: u32,
 }
 
 /// A lower bound for a request that is read now.
@@ -31,11 +40,19 @@ pub struct Backlog {
 pub struct Unread {
     pub waited: Duration,
     requests_ahead: u64,
+    upload_age: Duration,
 }
 
 impl Unread {
     pub(super) fn is_too_late(self, timeout: Duration, is_shedding: bool) -> bool {
-        super::wait_max(timeout, self.requests_ahead, is_shedding).min(WAIT_MAX) < self.waited
+        (LIGHT_REQUESTS_MAX as u64) < self.requests_ahead
+            && super::wait_max(timeout, self.requests_ahead, is_shedding).min(WAIT_MAX) < self.waited
+    }
+
+    /// Uploads share the connection, so all that are admitted meanwhile finish together, and several times as late.
+    pub(super) fn has_late_uploads(self, timeout: Duration, is_shedding: bool) -> bool {
+        let age_max = if is_shedding { timeout / 16 } else { timeout * 3 / 4 };
+        age_max < self.upload_age
     }
 }
 
@@ -65,7 +82,20 @@ impl Backlog {
         self.drains = self.drains.saturating_add(1);
         if DRAINS_MIN <= self.drains {
             (self.obsolete, self.ping_due) = (self.pings.len(), None);
+            self.uploads.clear();
         }
+    }
+
+    /// Streams send their first data in order. So data that still arrives after a rejection begins no new upload.
+    pub fn on_partial_upload(&mut self, stream: u32) {
+        if let Some(due) = self.ping_due.filter(|_| self.newest_upload < stream && self.uploads.len() < UPLOADS_MAX) {
+            self.newest_upload = stream;
+            self.uploads.insert(stream, due - PING_INTERVAL);
+        }
+    }
+
+    pub fn on_upload_ended(&mut self, stream: u32) {
+        self.uploads.remove(&stream);
     }
 
     pub fn on_ping_acknowledged(&mut self) {
@@ -75,7 +105,10 @@ impl Backlog {
 
     /// `now` is called only if there is a backlog.
     pub fn unread(&self, now: impl FnOnce() -> Duration) -> Option<Unread> {
-        let (sent, requests) = self.pings.get(self.obsolete)?;
-        Some(Unread { waited: now().saturating_sub(*sent), requests_ahead: self.requests - requests })
+        let (ping, upload) = (self.pings.get(self.obsolete), self.uploads.values().nth(LIGHT_REQUESTS_MAX));
+        let now = (ping.is_some() || upload.is_some()).then(now)?;
+        let (sent, requests) = ping.copied().unwrap_or((now, self.requests));
+        let upload_age = now.saturating_sub(upload.copied().unwrap_or(now));
+        Some(Unread { waited: now.saturating_sub(sent), requests_ahead: self.requests - requests, upload_age })
     }
 }

@@ -5,11 +5,9 @@
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::net::SocketAddr;
 
-use super::RequestId;
+use super::{LIGHT_REQUESTS_MAX, RequestId};
 use crate::mutants::mutated;
 
-/// With more waiting requests, a connection is heavy until it has none.
-const LIGHT_REQUESTS_MAX: usize = 16;
 const HEAVY_COST_FACTOR: u64 = 4;
 
 #[derive(Debug)]
@@ -29,6 +27,7 @@ pub(super) struct Flow<T> {
     /// By number, with their costs.
     pub(super) requests: BTreeMap<u64, (u64, T)>,
     pub(super) cost: u64,
+    /// Stays set until no request waits.
     pub(super) is_heavy: bool,
     /// The virtual time of its next turn.
     finish: u64,

@@ -21,6 +21,8 @@ pub mod writes;
 
 /// So many requests may come from a closed loop, whose queue cannot grow any further.
 const CLOSED_LOOP_MAX: u64 = 1_024;
+/// A connection with no more waiting requests is not the cause of an overload.
+const LIGHT_REQUESTS_MAX: usize = 16;
 
 /// Identifies a request. Within a connection, lower numbers are served first.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]

@@ -183,6 +183,15 @@ fn load_may_jump_on_a_disk_with_a_slow_fsync() {
 }
 
 #[test]
+fn closed_loop_that_starts_with_a_slowdown_is_served() {
+    for case @ (members, start, fsync) in [(1, 0, 100), (3, 0, 100), (3, 5_000, 100), (1, 5_000, 45), (3, 5_000, 250)] {
+        let arrivals = |now, open| if now < start { 0 } else { 2_000_u64.saturating_sub(open).min(10) };
+        let model = Model::run(members, 4_000, arrivals, |now, _| Some(if now < start { 1 } else { fsync }));
+        assert!(model.failed.is_empty() && model.last_slower_than(3 * fsync) < Some(ms(start + 2_000)), "{case:?}");
+    }
+}
+
+#[test]
 fn closed_loop_and_burst_see_no_rejection() {
     for members in [1, 3] {
         let sync = |_, size| Some(2 + size * 2 / 3);
@@ -258,4 +267,26 @@ fn wait_is_the_age_of_the_oldest_ping_since_the_connection_was_drained() {
     assert_eq!((1..1_000).filter(|step| backlog.on_busy(ms(400 * step))).count(), 127);
     backlog.on_ping_acknowledged();
     assert_eq!(waited(&backlog), Some(ms(200)));
+}
+
+#[test]
+fn many_slow_uploads_shed_writes_but_no_reads() {
+    let (mut backlog, mut queue) = (Backlog::default(), WriteQueue::<()>::default());
+    backlog.on_busy(ms(0));
+    (0..100_000).for_each(|stream| backlog.on_partial_upload(stream));
+    let mut sheds =
+        |now, is_write| queue.sheds_unread(ms(now), backlog.unread(|| ms(now)).unwrap(), ms(2_000), is_write);
+    assert_eq!([sheds(1_400, true), sheds(1_600, false), sheds(1_600, true)], [false, false, true]);
+    (17..=4_096).for_each(|stream| backlog.on_upload_ended(stream));
+    assert_eq!(backlog.unread(|| ms(9_000)), None);
+}
+
+#[test]
+fn late_acknowledgement_of_a_paused_client_sheds_nothing() {
+    let mut backlog = Backlog::default();
+    assert!(!backlog.on_busy(ms(0)) && backlog.on_busy(ms(50)));
+    for expected in [false, true] {
+        (0..16).for_each(|_| backlog.on_request());
+        assert_eq!(backlog.unread(|| ms(9_000)).unwrap().is_too_late(ms(2_000), false), expected);
+    }
 }

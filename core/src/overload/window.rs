@@ -66,7 +66,9 @@ pub(super) struct Window {
     base: Duration,
     unconfirmed_base: Option<Duration>,
     draining_since: Option<Duration>,
-    drained_at: Duration,
+    drained_at: Option<Duration>,
+    /// The completed position when the drain began.
+    drained_from: u64,
     throughput: Throughput,
 }
 
@@ -98,7 +100,7 @@ impl Window {
     pub(super) fn is_on_time(&self, now: Duration) -> bool {
         self.draining_since.is_none()
             && self.throughput.saturated == 0
-            && now + QUEUEING_MAX < self.oldest + self.target() + ON_TIME_MAX
+            && now < self.oldest + self.usual_base_max().min(self.target())
     }
 
     /// Whether to send one more proposal, because all in flight may be lost.
@@ -114,9 +116,15 @@ impl Window {
 
     /// A request has to wait.
     pub(super) fn on_blocked(&mut self, now: Duration) {
-        if self.drained_at + DRAIN_INTERVAL_MIN + 3 * self.target() <= now {
-            self.draining_since.get_or_insert(now);
+        let is_due = self.drained_at.is_none_or(|at| at + DRAIN_INTERVAL_MIN + 3 * self.target() <= now);
+        if is_due && self.draining_since.is_none() {
+            (self.draining_since, self.drained_from) = (Some(now), self.last.slot.position);
         }
+    }
+
+    /// A request has waited for nearly all of its timeout.
+    pub(super) fn on_overload(&mut self) {
+        self.throughput.saturated = self.throughput.saturated.max(2);
     }
 
     pub(super) fn send(&mut self, now: Duration, cost: u64) -> Slot {
@@ -139,11 +147,8 @@ impl Window {
         let (latency, target) = (now.saturating_sub(slot.sent_at), self.target());
         self.probe_at = self.probe_at.max(now + target.min(PROBE_INTERVAL_MAX));
         self.base = self.base.min(latency);
-        // A burst could share this proposal's sync, and so delay it from behind.
-        let is_outlier = target < latency && self.in_flight() <= 2 * self.size.max(SIZE_MIN);
-        let has_drained = self.draining_since.is_some_and(|since| since <= slot.sent_at);
-        if has_drained && slot.ahead < SIZE_MIN || is_outlier && slot.ahead < DRAINED && self.throughput.saturated == 0
-        {
+        let has_drained = self.draining_since.is_some_and(|since| since <= slot.sent_at) && slot.ahead < SIZE_MIN;
+        if has_drained || self.is_slow_without_load(slot, latency) {
             self.on_base_latency(now, latency);
         } else if slot.ahead < SIZE_MIN && !has_queue && self.throughput.saturated == 0 {
             // Slowly, because the first batches of an overload look the same.
@@ -155,18 +160,36 @@ impl Window {
                 scale(slot.ahead, self.target(), now.saturating_sub(slot.ahead_since)).min(GROWTH_MAX * slot.ahead);
             let by_throughput = scale(self.throughput.per_second, self.target(), Duration::from_secs(1));
             self.size = by_latency.max(by_throughput) + INCREMENT;
-            if 0 < self.throughput.saturated {
+            // One burst of a throttled disk would multiply the window. With long round trips, it gets more time
+            // to grow.
+            if u32::from(ON_TIME_MAX <= self.base) < self.throughput.saturated {
                 self.size = self.size.min(2 * by_throughput);
             }
         }
     }
 
+    /// Finds a higher base latency one round trip before a drain would.
+    fn is_slow_without_load(&self, slot: Slot, latency: Duration) -> bool {
+        let was_alone = slot.ahead == 0 && self.in_flight() == 0;
+        let threshold = if was_alone { self.usual_base_max() } else { self.target() };
+        // A burst or a released queue could share this proposal's sync, and so delay it from behind.
+        threshold < latency
+            && slot.ahead < DRAINED
+            && self.in_flight() <= 2 * self.size.max(SIZE_MIN)
+            && self.throughput.saturated == 0
+            && self.drained_at.is_none_or(|at| at + DRAIN_INTERVAL_MIN < slot.sent_at)
+    }
+
+    fn usual_base_max(&self) -> Duration {
+        2 * self.base + ON_TIME_MAX
+    }
+
     fn on_base_latency(&mut self, now: Duration, mut latency: Duration) {
         latency = latency.min(self.unconfirmed_base.take().unwrap_or(latency));
         let is_saturated = 0 < self.throughput.saturated;
-        if 2 * self.base + ON_TIME_MAX < latency {
-            // A single stall or another member's backlog looks the same, and a larger window would add to either. So keep
-            // draining until the other members have drained too. From then on, they drain at the same times.
+        if self.usual_base_max() < latency {
+            // A single stall or another member's backlog looks the same, and a larger window would add to either.
+            // So keep draining until the other members have drained too. From then on, they drain at the same times.
             let duration = DRAIN_INTERVAL_MIN + 3 * latency.max(self.target());
             if is_saturated && self.draining_since.is_some_and(|since| now < since + duration) {
                 self.unconfirmed_base = Some(latency);
@@ -177,8 +200,19 @@ impl Window {
         } else if !is_saturated {
             self.base = latency;
         }
-        if self.draining_since.take().is_some() {
-            self.drained_at = now;
+        if let Some(since) = self.draining_since.take() {
+            self.drained_at = Some(now);
+            if !is_saturated {
+                // After an idle period, only the burst that has just drained shows what the pipeline can do.
+                let rate = scale(
+                    self.last.slot.position - self.drained_from,
+                    Duration::from_secs(1),
+                    ON_TIME_MAX + now.saturating_sub(since),
+                );
+                if self.throughput.per_second < rate {
+                    (self.throughput.per_second, self.throughput.since) = (rate, self.last);
+                }
+            }
         }
     }
 

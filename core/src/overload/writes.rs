@@ -78,8 +78,12 @@ impl<T> WriteQueue<T> {
     }
 
     /// Whether a request of any kind has waited too long in its connection.
-    pub fn sheds_unread(&mut self, now: Duration, unread: Unread, timeout: Duration) -> bool {
-        self.hold(now, unread.is_too_late(timeout, now < self.sheds_until))
+    pub fn sheds_unread(&mut self, now: Duration, unread: Unread, timeout: Duration, is_write: bool) -> bool {
+        let is_shedding = now < self.sheds_until;
+        self.hold(
+            now,
+            unread.is_too_late(timeout, is_shedding) || is_write && unread.has_late_uploads(timeout, is_shedding),
+        )
     }
 
     fn hold(&mut self, now: Duration, sheds: bool) -> bool {
@@ -106,9 +110,12 @@ impl<T> WriteQueue<T> {
         let (mut id, (oldest, _)) = self.queue.peek()?;
         if self.window.has_capacity() {
             // Under overload the oldest write is always about to time out, and serving it would help no client.
-            let margin = (3 * self.window.target()).min(oldest.timeout / 2);
-            if oldest.arrived + oldest.timeout < now + margin && self.window.time_for(now, 0).is_some() {
+            let is_overloaded = now < self.sheds_until || self.window.time_for(now, 0).is_some();
+            let margin =
+                if is_overloaded { (3 * self.window.target()).min(oldest.timeout / 2) } else { oldest.timeout / 8 };
+            if oldest.arrived + oldest.timeout < now + margin {
                 self.hold(now, true);
+                self.window.on_overload();
                 return self.queue.remove(id).map(|(_, waiter)| (waiter, Verdict::Reject));
             }
         } else if self.window.needs_probe(now) {

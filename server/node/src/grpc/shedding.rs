@@ -180,8 +180,8 @@ impl FrameShedder {
     }
 }
 
-/// Rejects a request that h2 has read. The body is discarded first: h2 would otherwise reset the stream, and it closes a
-/// connection that keeps sending on such streams.
+/// Rejects a request that h2 has read. The body is discarded first: h2 would otherwise reset the stream, and it
+/// closes a connection that keeps sending on such streams.
 pub(super) async fn reject(mut body: Incoming) -> Response<Body> {
     let _ = tokio::time::timeout(DRAIN_TIMEOUT, async { while let Some(Ok(_)) = body.frame().await {} }).await;
     let (code, message) = status::propose_error(ProposeError::TooManyRequests);

@@ -11,9 +11,11 @@ use detcd_core::overload::backlog::Backlog;
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
+const RST_STREAM: u8 = 3;
 const PING: u8 = 6;
 const GOAWAY: u8 = 7;
 const CONTINUATION: u8 = 9;
+const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 const ACK: u8 = 1;
 const BACKLOG_PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0backlog?";
@@ -21,6 +23,8 @@ const ENHANCE_YOUR_CALM: u32 = 11;
 /// The GOAWAY debug data that makes gRPC clients ping less often.
 const TOO_MANY_PINGS: &[u8] = b"too_many_pings";
 
+/// A shorter frame is probably a whole message.
+const UPLOAD_FRAME_BYTES_MIN: usize = 8 << 10;
 /// The default minimum ping interval for a client without open streams.
 const IDLE_PING_INTERVAL_MIN: Duration = Duration::from_secs(2 * 60 * 60);
 /// The number of early pings that are tolerated before the client is disconnected.
@@ -52,8 +56,8 @@ struct FrameTracker {
 }
 
 impl FrameTracker {
-    /// Calls `on_frame` with the type, flags and stream ID of every frame whose header is completed by these bytes.
-    fn scan(&mut self, mut bytes: &[u8], mut on_frame: impl FnMut(u8, u8, u32)) {
+    /// Calls `on_frame` with the type, flags, stream ID and length of every frame whose header these bytes complete.
+    fn scan(&mut self, mut bytes: &[u8], mut on_frame: impl FnMut(u8, u8, u32, usize)) {
         while !bytes.is_empty() {
             let payload = self.payload_remaining.min(bytes.len());
             self.payload_remaining -= payload;
@@ -66,7 +70,7 @@ impl FrameTracker {
                 let [a, b, c, kind, flags, stream @ ..] = self.header;
                 self.payload_remaining = u32::from_be_bytes([0, a, b, c]) as usize;
                 self.header_len = 0;
-                on_frame(kind, flags, u32::from_be_bytes(stream));
+                on_frame(kind, flags, u32::from_be_bytes(stream), self.payload_remaining);
             }
         }
     }
@@ -108,7 +112,10 @@ impl PingEnforcer {
         self.preface?;
         let mut pings = 0;
         let mut last_stream = self.last_stream;
-        self.received.scan(bytes, |kind, flags, stream| match kind {
+        self.received.scan(bytes, |kind, flags, stream, length| match kind {
+            DATA if flags & END_STREAM != 0 => self.backlog.on_upload_ended(stream),
+            DATA if UPLOAD_FRAME_BYTES_MIN <= length => self.backlog.on_partial_upload(stream),
+            RST_STREAM => self.backlog.on_upload_ended(stream),
             PING if flags & ACK == 0 => pings += 1,
             PING => self.backlog.on_ping_acknowledged(),
             HEADERS => {
@@ -136,7 +143,12 @@ impl PingEnforcer {
     /// Inspects bytes sent to the client.
     pub(super) fn on_sent(&mut self, bytes: &[u8]) {
         if self.preface.is_some() {
-            self.sent.scan(bytes, |kind, _, _| self.was_served |= matches!(kind, DATA | HEADERS));
+            self.sent.scan(bytes, |kind, _, stream, _| {
+                self.was_served |= matches!(kind, DATA | HEADERS);
+                if kind == HEADERS {
+                    self.backlog.on_upload_ended(stream);
+                }
+            });
         }
     }
 
@@ -220,6 +232,8 @@ mod tests {
         pings.was_served = false;
         assert!((0..5).all(|_| pings.on_received(&ping(), 1).is_none()));
         pings.on_sent(last_part);
+        assert!(pings.on_received(&ping(), 1).is_none(), "the header block continues");
+        pings.on_sent(&frame(CONTINUATION, END_HEADERS, 1, b""));
         assert!(pings.on_received(&ping(), 1).is_some());
 
         let mut http1 = PingEnforcer::new(MINUTE, false);

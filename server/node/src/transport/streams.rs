@@ -185,8 +185,8 @@ impl<C: Graceful, U: Future<Output = ()>> Future for ConnectionTask<'_, C, U> {
         self.task.waker.register(context.waker());
         for _ in 0..ROUNDS_MAX {
             self.task.is_polling.store(true, SeqCst);
-            // Once tokio's budget had run out, every other woken stream would be polled in vain, and the socket would seem
-            // drained. The limit on reads and flow control bound the work instead.
+            // Once tokio's budget had run out, every other woken stream would be polled in vain, and the socket would
+            // seem drained. The limit on reads and flow control bound the work instead.
             let parts = pin!(coop::unconstrained(poll_fn(|_| self.poll_parts()))).poll(context);
             if parts.is_ready() {
                 return parts;

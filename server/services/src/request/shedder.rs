@@ -185,7 +185,7 @@ impl Shedder {
     /// Decides from its headers alone whether to reject a request, and counts that rejection.
     pub fn sheds(&self, client: SocketAddr, method: Method, timeout: Option<Duration>, unread: Option<Unread>) -> bool {
         let (now, timeout) = (self.epoch.elapsed(), self.limit(timeout));
-        if unread.is_some_and(|unread| lock(&self.writes).sheds_unread(now, unread, timeout)) {
+        if unread.is_some_and(|unread| lock(&self.writes).sheds_unread(now, unread, timeout, method == Method::Write)) {
             self.record(Queue::Connection, client);
             return true;
         }

@@ -51,6 +51,13 @@ func costlyTxn(ctx context.Context, client *clientv3.Client, _ int) error {
 	return err
 }
 
+var largeValue = strings.Repeat(value, 200)
+
+func largePut(ctx context.Context, client *clientv3.Client, _ int) error {
+	_, err := client.Put(ctx, "key", largeValue)
+	return err
+}
+
 func list(ctx context.Context, client *clientv3.Client, _ int) error {
 	_, err := client.Get(ctx, "list/", clientv3.WithPrefix())
 	return err

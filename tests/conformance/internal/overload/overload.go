@@ -46,6 +46,7 @@ var (
 		{name: "cpu", cores: 0.1, request: mixed, loop: 1000, loads: []load{twice, four, eight, {"stall", 0.8, 10 * time.Second}}, required: 2},
 		{name: "disk", diskRate: 3 << 20, request: mixed, loop: 1000, loads: []load{four, eight}, required: 8},
 		{name: "apply", cores: 0.3, request: costlyTxn, loop: 100, loads: []load{four}, required: 2},
+		{name: "uploads", cores: 0.1, request: largePut, loop: 12, loads: []load{twice}, required: 2},
 		{name: "lists", cores: 0.2, request: list, loop: 12, loads: []load{twice}, required: 2},
 	}
 )

@@ -1,3 +1,5 @@
+//! Compares what a client sent with what h2 reads after some requests were withheld.
+
 use std::sync::Mutex;
 
 use proptest::collection::vec;
