@@ -10,8 +10,8 @@
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -21,6 +21,9 @@ use tokio::sync::oneshot;
 const DETACHED_MAX: usize = 32;
 /// Waiting for the end of another read is cheaper than waking a thread, up to about this many attempts.
 const SPINS_MAX: usize = 1_000;
+/// The other reader has more often been preempted than blocked. A short sleep gives it this CPU.
+const SLEEPS_MAX: usize = 2;
+const SLEEP: Duration = Duration::from_micros(50);
 /// Results are charged to the memory budget only once their batch has ended.
 const BATCH_JOBS_MAX: usize = 16;
 const CAPACITY_POLL: Duration = Duration::from_millis(10);
@@ -54,12 +57,18 @@ pub struct Readers {
     /// How many more workers may read.
     permits: AtomicUsize,
     detached: AtomicUsize,
+    /// Sleeping has not helped, and no worker has finished a read since.
+    is_blocked: AtomicBool,
 }
 
 impl Readers {
     #[must_use]
     pub fn new(workers: usize) -> Arc<Self> {
-        Arc::new(Self { permits: AtomicUsize::new(workers - 1), detached: AtomicUsize::new(0) })
+        Arc::new(Self {
+            permits: AtomicUsize::new(workers - 1),
+            detached: AtomicUsize::new(0),
+            is_blocked: false.into(),
+        })
     }
 
     /// Called by each thread of the runtime when it starts.
@@ -77,17 +86,33 @@ impl Readers {
         false
     }
 
+    /// Each detached read starts a thread unless one is idle, so short ones on a busy CPU would start hundreds.
+    fn acquire_after_sleep(&self) -> bool {
+        let retry = |_| {
+            std::thread::sleep(SLEEP);
+            self.try_acquire()
+        };
+        let is_acquired = !self.is_blocked.load(Relaxed) && (0..SLEEPS_MAX).any(retry);
+        self.is_blocked.store(!is_acquired, Relaxed);
+        is_acquired
+    }
+
     fn run(&self, work: &mut dyn FnMut()) {
-        if self.try_acquire() {
+        if self.try_acquire() || self.acquire_after_sleep() {
             if HOLDS_URGENT_TASK.take() {
                 drop(tokio::spawn(async {}));
             }
             work();
+            self.is_blocked.store(false, Relaxed);
             self.permits.fetch_add(1, Relaxed);
         } else {
             self.detached.fetch_add(1, Relaxed);
             #[cfg(not(madsim))]
-            tokio::task::block_in_place(work);
+            tokio::task::block_in_place(|| {
+                // Otherwise a short read ends before that thread takes over, and the next read starts another.
+                std::thread::yield_now();
+                work();
+            });
             self.detached.fetch_sub(1, Relaxed);
         }
     }
