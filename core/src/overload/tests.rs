@@ -242,6 +242,15 @@ fn low_memory_rejects_only_the_heavy_client() {
 }
 
 #[test]
+fn light_clients_pass_a_long_queue_at_a_limited_rate() {
+    let mut queue = WriteQueue::default();
+    let write = |client, now| Write { id: id(client, now), bytes: 976, arrived: ms(now), timeout: ms(2_000) };
+    (0..20).for_each(|now| queue.wait(write(0, now), ()));
+    let passed = |client| (20..1_020).filter(|now| queue.admit(write(client, *now), false).is_some()).count();
+    assert_eq!([0, LIGHT].map(passed), [0, 74]);
+}
+
+#[test]
 fn turns_alternate_between_connections_and_prefer_older_reads() {
     let mut turns = ListTurns::default();
     let mut enter = |client, number| turns.enter(id(client, number), number).is_some();

@@ -9,10 +9,13 @@ use super::backlog::Unread;
 use super::fair_queue::FairQueue;
 pub use super::window::Slot;
 use super::window::Window;
-use super::{RequestId, wait_max};
+use super::{LIGHT_REQUESTS_MAX, RequestId, wait_max};
 
 /// The fixed cost of a write, in bytes.
 const OVERHEAD: u64 = 1 << 10;
+/// Light connections may pass a long queue with 125 kB per second in total, and this much of it at once.
+const BYPASS_MICROS_PER_BYTE: u64 = 8;
+const BYPASS_BURST: Duration = Duration::from_millis(200);
 const SHEDDING_HOLD: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
@@ -37,11 +40,18 @@ pub struct WriteQueue<T> {
     queue: FairQueue<(Write, T)>,
     window: Window,
     sheds_until: Duration,
+    /// When the allowance for passing the queue is whole again.
+    bypass_full_at: Duration,
 }
 
 impl<T> Default for WriteQueue<T> {
     fn default() -> Self {
-        Self { queue: FairQueue::default(), window: Window::default(), sheds_until: Duration::ZERO }
+        Self {
+            queue: FairQueue::default(),
+            window: Window::default(),
+            sheds_until: Duration::ZERO,
+            bypass_full_at: Duration::ZERO,
+        }
     }
 }
 
@@ -58,10 +68,27 @@ impl<T> WriteQueue<T> {
             return Some(self.propose(now, write));
         }
         self.window.on_blocked(now);
+        if self.bypasses(write) {
+            // At its real cost, it could keep the window from draining.
+            return Some(Verdict::Propose(self.window.send(now, 1)));
+        }
         let flow = self.queue.flow(write.id.connection)?;
         // Light clients would otherwise wait for memory, before they reach this queue.
         let is_heavy = flow.is_heavy && self.queue.cost / 2 <= self.queue.cost_ahead(flow);
         (is_memory_low && is_heavy || self.sheds(now, write.id.connection, write.timeout)).then_some(Verdict::Reject)
+    }
+
+    /// Even the first in the queue waits for a round trip, which can take most of its timeout on a starved CPU.
+    fn bypasses(&mut self, write: Write) -> bool {
+        let cost = Duration::from_micros((OVERHEAD + write.bytes) * BYPASS_MICROS_PER_BYTE);
+        let full_at = self.bypass_full_at.max(write.arrived) + cost;
+        let is_light = self.queue.flow(write.id.connection).is_none_or(|flow| !flow.is_heavy);
+        let bypasses =
+            is_light && (LIGHT_REQUESTS_MAX as u64) < self.waiting() && full_at <= write.arrived + BYPASS_BURST;
+        if bypasses {
+            self.bypass_full_at = full_at;
+        }
+        bypasses
     }
 
     /// Whether a new write of this connection would wait too long, whatever its size.
