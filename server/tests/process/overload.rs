@@ -28,14 +28,8 @@ fn put(key: String) -> pb::PutRequest {
     pb::PutRequest { key: key.into(), ..Default::default() }
 }
 
-fn with_deadline<T>(message: T) -> tonic::Request<T> {
-    let mut request = tonic::Request::new(message);
-    request.set_timeout(DEADLINE);
-    request
-}
-
 /// Repeatedly sends a transaction that is slower to apply than to send, and counts the `too many requests` errors.
-async fn flood(mut client: KvClient<Channel>, rejections: Arc<AtomicU64>) {
+async fn flood(mut client: KvClient<Channel>, deadline: Option<Duration>, rejections: Arc<AtomicU64>) {
     let range_compare = pb::Compare {
         key: "key".into(),
         range_end: "kez".into(),
@@ -43,13 +37,11 @@ async fn flood(mut client: KvClient<Channel>, rejections: Arc<AtomicU64>) {
         ..Default::default()
     };
     let write = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put("flood".to_owned()))) };
-    let txn = pb::TxnRequest { compare: vec![range_compare; 16], success: vec![write], failure: Vec::new() };
+    let txn = pb::TxnRequest { compare: vec![range_compare; 32], success: vec![write], failure: Vec::new() };
     loop {
-        if client
-            .txn(with_deadline(txn.clone()))
-            .await
-            .is_err_and(|status| status.message() == "etcdserver: too many requests")
-        {
+        let mut request = tonic::Request::new(txn.clone());
+        deadline.into_iter().for_each(|deadline| request.set_timeout(deadline));
+        if client.txn(request).await.is_err_and(|status| status.message() == "etcdserver: too many requests") {
             rejections.fetch_add(1, Ordering::Relaxed);
             // Retries at once would overload this process instead.
             tokio::time::sleep(DEADLINE).await;
@@ -70,7 +62,8 @@ async fn flooding_clients_are_rejected_while_light_clients_are_served() {
     for _ in 0..CONNECTIONS {
         let url = format!("http://127.0.0.1:{}", node.test_dir.client_port);
         let client = flooders.spawn(KvClient::connect(url)).await.unwrap().unwrap();
-        (0..REQUESTS_PER_CONNECTION).for_each(|_| drop(flooders.spawn(flood(client.clone(), Arc::clone(&rejections)))));
+        (0..REQUESTS_PER_CONNECTION)
+            .for_each(|_| drop(flooders.spawn(flood(client.clone(), Some(DEADLINE), Arc::clone(&rejections)))));
     }
     let (started, mut served, mut failures) = (Instant::now(), 0, Vec::new());
     while served < 2 && started.elapsed() < TIMEOUT {
@@ -100,7 +93,8 @@ async fn rejects_revocations_during_flood(gate: &str) -> bool {
     const PAIRS: usize = 256;
     const REJECTED_WRITES: usize = 32;
     let is_too_many = |status: &tonic::Status| status.message() == "etcdserver: too many requests";
-    let cluster = Cluster::start_with_flags(1, &["--election-timeout=10000", "--log-level=error", gate]).await;
+    // Without deadlines, because an h2 client closes its connection after 1,024 responses that came too late.
+    let cluster = Cluster::start_with_flags(1, &["--log-level=error", gate]).await;
     let node = &cluster.nodes[0];
     for number in 0..200 {
         node.put(&format!("key{number}"), "").await;
@@ -109,7 +103,7 @@ async fn rejects_revocations_during_flood(gate: &str) -> bool {
     let (mut flooders, mut pairs) = (JoinSet::new(), JoinSet::new());
     let channel = endpoint.connect().await.unwrap();
     for _ in 0..CONNECTIONS * REQUESTS_PER_CONNECTION {
-        flooders.spawn(flood(KvClient::new(channel.clone()), Arc::default()));
+        flooders.spawn(flood(KvClient::new(channel.clone()), None, Arc::default()));
     }
     let (started, mut rejected_writes) = (Instant::now(), 0);
     while rejected_writes < REJECTED_WRITES {
@@ -117,12 +111,7 @@ async fn rejects_revocations_during_flood(gate: &str) -> bool {
         while pairs.len() < PAIRS {
             let (mut kv, mut leases) = (KvClient::new(channel.clone()), LeaseClient::new(channel.clone()));
             let revoke = pb::LeaseRevokeRequest { id: 7 };
-            pairs.spawn(async move {
-                tokio::join!(
-                    kv.put(with_deadline(put("beside".to_owned()))),
-                    leases.lease_revoke(with_deadline(revoke))
-                )
-            });
+            pairs.spawn(async move { tokio::join!(kv.put(put("beside".to_owned())), leases.lease_revoke(revoke)) });
         }
         let (put_result, revoke_result) = pairs.join_next().await.unwrap().unwrap();
         let status = revoke_result.unwrap_err();
@@ -130,7 +119,7 @@ async fn rejects_revocations_during_flood(gate: &str) -> bool {
             return true;
         }
         // On a busy machine, an admitted request may time out.
-        if matches!(status.code(), tonic::Code::Cancelled | tonic::Code::DeadlineExceeded) {
+        if status.message() == "etcdserver: request timed out" {
             continue;
         }
         // Only apply detects a missing lease, so the request went through the Raft log.
