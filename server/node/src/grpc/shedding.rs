@@ -2,7 +2,7 @@
 //!
 //! In h2 and hyper, a rejection costs two fifths of a put. So most are answered here, before h2 reads their frames.
 //!
-//! Gain: in `make overload-drill`, a member at twice its CPU's capacity serves four times as many requests.
+//! Gain: in `make overload-drill`, a member at twice its CPU's capacity serves about three times as many requests.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
