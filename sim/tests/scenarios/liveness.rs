@@ -10,6 +10,7 @@ fn sick_minority_does_not_show_at_the_clients() {
 }
 
 /// `variable` overrides the number of seeds.
+#[expect(clippy::print_stdout, reason = "a campaign reports each failure at once")]
 pub(crate) fn run_seeds(variable: &str, count: u64, run: impl Fn(u64, TraceOutput) -> Result<(), Violation>) {
     let setting = |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().expect("a number"));
     let (first, count) = (setting("SEED", 1), setting(variable, count));
