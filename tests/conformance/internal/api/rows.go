@@ -100,7 +100,7 @@ var onlyEtcd = map[string]string{
 // coveredByRustTests lists errors that cannot be triggered externally, and the detcd tests that trigger them
 // internally.
 var coveredByRustTests = map[string]struct{ file, test, expects string }{
-	"RequestTooManyRequests":    {"server/tests/durability/main.rs", "full_queue_rejects_only_busy_connections", "etcdserver: too many requests"},
+	"RequestTooManyRequests":    {"server/tests/process/overload.rs", "rejects_revocations_during_flood", "etcdserver: too many requests"},
 	"Stopped":                   {"server/tests/durability/stopping.rs", "lease_requests_fail_promptly_after_driver_is_dropped", "etcdserver: server stopped"},
 	"ClusterVersionUnavailable": {"server/services/src/cluster/downgrade.rs", "downgrade_requires_previous_minor_and_none_in_progress", "NoClusterVersion"},
 }
