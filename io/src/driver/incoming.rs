@@ -33,9 +33,9 @@ impl<B: Backend> Driver<B> {
     /// Processes a bounded number of incoming peer messages.
     pub(super) fn drain_inbox(&mut self) -> Result<(), Fault> {
         for _ in 0..limits::PEER_MESSAGES_PER_STEP {
-            let has_capacity = self.admits_peer_entries();
+            let admits_entries = self.admits_peer_entries();
             let inbox = self.network.inbox();
-            inbox.admit_entries(has_capacity);
+            inbox.admit_entries(admits_entries);
             let Some(incoming) = inbox.try_recv() else { break };
             self.on_incoming(incoming)?;
         }

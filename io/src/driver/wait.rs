@@ -79,11 +79,11 @@ impl<B: Backend> Driver<B> {
         let deadline = deadlines.into_iter().flatten().min();
         let accepts_proposals = self.durability.accepts_proposals(&self.raft);
         let has_writes = self.durability.has_urgent_writes();
-        let has_capacity = self.admits_peer_entries();
+        let admits_entries = self.admits_peer_entries();
         let Queues { requests, urgent, stop, log } = &mut self.queues;
         let workers = &mut self.durability.workers;
         let inbox = self.network.inbox();
-        inbox.admit_entries(has_capacity);
+        inbox.admit_entries(admits_entries);
         let admits_requests = log.admits_requests();
         // In order of priority.
         let wake = tokio::select! {

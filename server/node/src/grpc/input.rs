@@ -11,8 +11,8 @@ use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, ReadBuf};
 
 use super::authority::with_valid_authority;
-use super::frames::{FRAME_BYTES_MAX, FRAME_HEAD_BYTES, FrameHead, HEADERS, PREFACE};
 use super::shedding::FrameShedder;
+use crate::transport::frames::{FRAME_BYTES_MAX, FRAME_HEAD_BYTES, FrameHead, HEADERS, PREFACE};
 
 /// The read half of a socket, with invalid authorities replaced and shed requests removed.
 pub(super) struct FilteredInput<S> {
@@ -149,7 +149,7 @@ impl Filter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::grpc::frames::frame;
+    use crate::transport::frames::frame;
 
     /// `:method: POST`, `:scheme: http` and `:path: /` from the static table.
     const POST: &[u8] = &[0x83, 0x86, 0x84];

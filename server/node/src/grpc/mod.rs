@@ -6,7 +6,6 @@ pub(crate) mod compression;
 pub(crate) mod connections;
 pub(crate) mod deadline;
 mod encoded_path;
-mod frames;
 mod header_table;
 mod input;
 pub(crate) mod request_reader;

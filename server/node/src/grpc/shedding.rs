@@ -21,8 +21,8 @@ use hyper::body::Incoming;
 use tonic::Status;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 
-use super::frames::{DATA, END_HEADERS, END_STREAM, FrameHead, HEADERS, RST_STREAM, WINDOW_UPDATE, frame};
 use super::header_table::HeaderTable;
+use crate::transport::frames::{DATA, END_HEADERS, END_STREAM, FrameHead, HEADERS, RST_STREAM, WINDOW_UPDATE, frame};
 use crate::transport::write_buffer::BufferedSocket;
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ pub(crate) mod channel;
 pub(crate) mod connection_limit;
 mod connection_set;
 pub(crate) mod dialer;
+pub(crate) mod frames;
 pub(crate) mod http1_head;
 pub(crate) mod local;
 mod pings;

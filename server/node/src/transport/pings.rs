@@ -8,15 +8,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use detcd_core::overload::backlog::Backlog;
 
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-const DATA: u8 = 0;
-const HEADERS: u8 = 1;
-const RST_STREAM: u8 = 3;
+use super::frames::{DATA, END_STREAM, FrameHead, FrameTracker, HEADERS, PREFACE, RST_STREAM, frame};
+
 const PING: u8 = 6;
 const GOAWAY: u8 = 7;
-const CONTINUATION: u8 = 9;
-const END_STREAM: u8 = 1;
-const END_HEADERS: u8 = 4;
 const ACK: u8 = 1;
 const BACKLOG_PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0backlog?";
 const ENHANCE_YOUR_CALM: u32 = 11;
@@ -45,41 +40,6 @@ pub(super) struct PingEnforcer {
     /// Whether headers or data were sent to the client since its last ping.
     was_served: bool,
     pub(super) backlog: Backlog,
-}
-
-/// Tracks the frame boundaries in one direction.
-#[derive(Debug, Default)]
-struct FrameTracker {
-    header: [u8; 9],
-    header_len: usize,
-    payload_remaining: usize,
-}
-
-impl FrameTracker {
-    /// Calls `on_frame` with the type, flags, stream ID and length of every frame whose header these bytes complete.
-    fn scan(&mut self, mut bytes: &[u8], mut on_frame: impl FnMut(u8, u8, u32, usize)) {
-        while !bytes.is_empty() {
-            let payload = self.payload_remaining.min(bytes.len());
-            self.payload_remaining -= payload;
-            bytes = &bytes[payload..];
-            let count = (self.header.len() - self.header_len).min(bytes.len());
-            self.header[self.header_len..self.header_len + count].copy_from_slice(&bytes[..count]);
-            self.header_len += count;
-            bytes = &bytes[count..];
-            if self.header_len == self.header.len() {
-                let [a, b, c, kind, flags, stream @ ..] = self.header;
-                self.payload_remaining = u32::from_be_bytes([0, a, b, c]) as usize;
-                self.header_len = 0;
-                on_frame(kind, flags, u32::from_be_bytes(stream), self.payload_remaining);
-            }
-        }
-    }
-
-    const fn is_at_frame_boundary(&self) -> bool {
-        let [_, _, _, kind, flags, ..] = self.header;
-        let is_continued = matches!(kind, HEADERS | CONTINUATION) && flags & END_HEADERS == 0;
-        self.header_len == 0 && self.payload_remaining == 0 && !is_continued
-    }
 }
 
 impl PingEnforcer {
@@ -112,7 +72,7 @@ impl PingEnforcer {
         self.preface?;
         let mut pings = 0;
         let mut last_stream = self.last_stream;
-        self.received.scan(bytes, |kind, flags, stream, length| match kind {
+        self.received.scan(bytes, |FrameHead { length, kind, flags, stream }| match kind {
             DATA if flags & END_STREAM != 0 => self.backlog.on_upload_ended(stream),
             DATA if UPLOAD_FRAME_BYTES_MIN <= length => self.backlog.on_partial_upload(stream),
             RST_STREAM => self.backlog.on_upload_ended(stream),
@@ -143,7 +103,7 @@ impl PingEnforcer {
     /// Inspects bytes sent to the client.
     pub(super) fn on_sent(&mut self, bytes: &[u8]) {
         if self.preface.is_some() {
-            self.sent.scan(bytes, |kind, _, stream, _| {
+            self.sent.scan(bytes, |FrameHead { kind, stream, .. }| {
                 self.was_served |= matches!(kind, DATA | HEADERS);
                 if kind == HEADERS {
                     self.backlog.on_upload_ended(stream);
@@ -166,24 +126,16 @@ impl PingEnforcer {
 
     fn goaway_frame(&self) -> Bytes {
         let payload = [&self.last_stream.to_be_bytes()[..], &ENHANCE_YOUR_CALM.to_be_bytes(), TOO_MANY_PINGS].concat();
-        let length = u8::try_from(payload.len()).expect("the payload is under 256 bytes");
-        [&[0, 0, length, GOAWAY, 0, 0, 0, 0, 0][..], &payload].concat().into()
+        frame(GOAWAY, 0, 0, &payload).into()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::transport::frames::{CONTINUATION, END_HEADERS};
 
     const MINUTE: Duration = Duration::from_secs(60);
-
-    fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-        let mut bytes = (payload.len() as u32).to_be_bytes()[1..].to_vec();
-        bytes.extend([kind, flags]);
-        bytes.extend(stream.to_be_bytes());
-        bytes.extend(payload);
-        bytes
-    }
 
     fn ping() -> Vec<u8> {
         frame(PING, 0, 0, &[7; 8])

@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
-use crate::grpc::frames::{INDEXING, PADDED, PREFACE, integer};
 use crate::grpc::input::FilteredInput;
+use crate::transport::frames::{INDEXING, PADDED, PREFACE, integer};
 
 const PATHS: [&str; 3] = ["/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range", "/etcdserverpb.Watch/Watch"];
 

@@ -2,35 +2,36 @@
 
 use httlib_huffman::DecoderSpeed;
 
-pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-pub(super) const FRAME_HEAD_BYTES: usize = 9;
+pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(crate) const FRAME_HEAD_BYTES: usize = 9;
 /// The default `SETTINGS_MAX_FRAME_SIZE`. h2 closes the connection on a larger frame.
-pub(super) const FRAME_BYTES_MAX: usize = 16 << 10;
-pub(super) const DATA: u8 = 0;
-pub(super) const HEADERS: u8 = 1;
-pub(super) const RST_STREAM: u8 = 3;
-pub(super) const WINDOW_UPDATE: u8 = 8;
-pub(super) const END_STREAM: u8 = 0x1;
-pub(super) const END_HEADERS: u8 = 0x4;
-pub(super) const PADDED: u8 = 0x8;
-pub(super) const PRIORITY: u8 = 0x20;
-pub(super) const PRIORITY_BYTES: usize = 5;
-pub(super) const HUFFMAN: u8 = 0x80;
+pub(crate) const FRAME_BYTES_MAX: usize = 16 << 10;
+pub(crate) const DATA: u8 = 0;
+pub(crate) const HEADERS: u8 = 1;
+pub(crate) const RST_STREAM: u8 = 3;
+pub(crate) const WINDOW_UPDATE: u8 = 8;
+pub(super) const CONTINUATION: u8 = 9;
+pub(crate) const END_STREAM: u8 = 0x1;
+pub(crate) const END_HEADERS: u8 = 0x4;
+pub(crate) const PADDED: u8 = 0x8;
+pub(crate) const PRIORITY: u8 = 0x20;
+pub(crate) const PRIORITY_BYTES: usize = 5;
+pub(crate) const HUFFMAN: u8 = 0x80;
 /// Marks a literal field that is added to the dynamic table.
-pub(super) const INDEXING: u8 = 0x40;
+pub(crate) const INDEXING: u8 = 0x40;
 
-pub(super) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
 /// The prefix of a Huffman-coded string (RFC 7541, sections 5.1 and 5.2).
-pub(super) fn huffman_length(length: usize) -> Vec<u8> {
+pub(crate) fn huffman_length(length: usize) -> Vec<u8> {
     let mut bytes = Vec::new();
     integer(&mut bytes, HUFFMAN, 0x7f, length);
     bytes
 }
 
-pub(super) fn integer(out: &mut Vec<u8>, high_bits: u8, mask: u8, value: usize) {
+pub(crate) fn integer(out: &mut Vec<u8>, high_bits: u8, mask: u8, value: usize) {
     out.push(high_bits | value.min(mask.into()) as u8);
     if let Some(mut rest) = value.checked_sub(mask.into()) {
         while 0x80 <= rest {
@@ -42,33 +43,66 @@ pub(super) fn integer(out: &mut Vec<u8>, high_bits: u8, mask: u8, value: usize) 
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct FrameHead {
-    pub(super) length: usize,
-    pub(super) kind: u8,
-    pub(super) flags: u8,
-    pub(super) stream: u32,
+pub(crate) struct FrameHead {
+    pub(crate) length: usize,
+    pub(crate) kind: u8,
+    pub(crate) flags: u8,
+    pub(crate) stream: u32,
 }
 
 impl FrameHead {
-    pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
         let &[a, b, c, kind, flags, stream @ ..] = bytes.first_chunk::<FRAME_HEAD_BYTES>()?;
         let stream = u32::from_be_bytes(stream) & u32::MAX >> 1;
         Some(Self { length: u32::from_be_bytes([0, a, b, c]) as usize, kind, flags, stream })
     }
 }
 
+/// Tracks the frame boundaries in one direction.
+#[derive(Debug, Default)]
+pub(super) struct FrameTracker {
+    header: [u8; FRAME_HEAD_BYTES],
+    header_len: usize,
+    payload_remaining: usize,
+}
+
+impl FrameTracker {
+    /// Calls `on_frame` for every frame whose header these bytes complete.
+    pub(super) fn scan(&mut self, mut bytes: &[u8], mut on_frame: impl FnMut(FrameHead)) {
+        while !bytes.is_empty() {
+            let payload = self.payload_remaining.min(bytes.len());
+            self.payload_remaining -= payload;
+            bytes = &bytes[payload..];
+            let count = (self.header.len() - self.header_len).min(bytes.len());
+            self.header[self.header_len..self.header_len + count].copy_from_slice(&bytes[..count]);
+            self.header_len += count;
+            bytes = &bytes[count..];
+            if let Some(head) = FrameHead::parse(&self.header[..self.header_len]) {
+                (self.header_len, self.payload_remaining) = (0, head.length);
+                on_frame(head);
+            }
+        }
+    }
+
+    pub(super) const fn is_at_frame_boundary(&self) -> bool {
+        let [_, _, _, kind, flags, ..] = self.header;
+        let is_continued = matches!(kind, HEADERS | CONTINUATION) && flags & END_HEADERS == 0;
+        self.header_len == 0 && self.payload_remaining == 0 && !is_continued
+    }
+}
+
 /// A cursor in an HPACK block.
-pub(super) struct Block<'a> {
-    pub(super) bytes: &'a [u8],
-    pub(super) position: usize,
+pub(crate) struct Block<'a> {
+    pub(crate) bytes: &'a [u8],
+    pub(crate) position: usize,
 }
 
 impl<'a> Block<'a> {
-    pub(super) const INDEXED: u8 = 0x80;
-    pub(super) const SIZE_UPDATE: u8 = 0x20;
+    pub(crate) const INDEXED: u8 = 0x80;
+    pub(crate) const SIZE_UPDATE: u8 = 0x20;
 
     /// The block of a HEADERS frame. Positions count from the start of the frame.
-    pub(super) fn of(frame: &'a [u8]) -> Option<Self> {
+    pub(crate) fn of(frame: &'a [u8]) -> Option<Self> {
         let flags = frame[4];
         let mut start = FRAME_HEAD_BYTES;
         let mut end = frame.len();
@@ -83,14 +117,14 @@ impl<'a> Block<'a> {
     }
 
     /// The bits that identify the next representation, and the mask of its integer (RFC 7541, section 6).
-    pub(super) fn representation(&self) -> Option<(u8, u8)> {
+    pub(crate) fn representation(&self) -> Option<(u8, u8)> {
         let byte = self.bytes.get(self.position)?;
         let mask = 0x7f >> byte.leading_zeros().min(3);
         Some((byte & !mask, mask))
     }
 
     /// A string with its prefix, undecoded.
-    pub(super) fn raw_string(&mut self) -> Option<&'a [u8]> {
+    pub(crate) fn raw_string(&mut self) -> Option<&'a [u8]> {
         let start = self.position;
         let length = self.integer(0x7f)?;
         self.position += length;
@@ -103,7 +137,7 @@ impl<'a> Block<'a> {
     }
 
     /// At most 21 bits, which is more than a frame can need.
-    pub(super) fn integer(&mut self, mask: u8) -> Option<usize> {
+    pub(crate) fn integer(&mut self, mask: u8) -> Option<usize> {
         let mut value = usize::from(self.byte()? & mask);
         if value < usize::from(mask) {
             return Some(value);
@@ -118,7 +152,7 @@ impl<'a> Block<'a> {
         None
     }
 
-    pub(super) fn string(&mut self) -> Option<Vec<u8>> {
+    pub(crate) fn string(&mut self) -> Option<Vec<u8>> {
         let is_huffman = self.bytes.get(self.position)? & HUFFMAN != 0;
         let length = self.integer(0x7f)?;
         let encoded = self.bytes.get(self.position..self.position + length)?;
