@@ -30,7 +30,7 @@ pub struct Backlog {
     /// Since it was last busy.
     drains: u8,
     ping_due: Option<Duration>,
-    /// By stream, about when each incomplete upload began. Empty unless the connection is busy.
+    /// By stream, when each incomplete upload began. Empty unless the connection is busy.
     uploads: BTreeMap<u32, Duration>,
     newest_upload: u32,
 }
@@ -87,10 +87,10 @@ impl Backlog {
     }
 
     /// Streams send their first data in order. So data that still arrives after a rejection begins no new upload.
-    pub fn on_partial_upload(&mut self, stream: u32) {
-        if let Some(due) = self.ping_due.filter(|_| self.newest_upload < stream && self.uploads.len() < UPLOADS_MAX) {
+    pub fn on_partial_upload(&mut self, stream: u32, now: impl FnOnce() -> Duration) {
+        if self.ping_due.is_some() && self.newest_upload < stream && self.uploads.len() < UPLOADS_MAX {
             self.newest_upload = stream;
-            self.uploads.insert(stream, due - PING_INTERVAL);
+            self.uploads.insert(stream, now());
         }
     }
 

@@ -250,6 +250,68 @@ fn light_clients_pass_a_long_queue_at_a_limited_rate() {
     assert_eq!([0, LIGHT].map(passed), [0, 74]);
 }
 
+fn write(client: u16, now: u64, timeout: u64) -> Write {
+    Write { id: id(client, now), bytes: 100, arrived: ms(now), timeout: ms(timeout) }
+}
+
+/// Its window is full of one proposal.
+fn blocked_queue() -> (WriteQueue<()>, Slot) {
+    let mut queue = WriteQueue::default();
+    let verdict = queue.admit(Write { bytes: 50_000, ..write(0, 0, 2_000) }, false);
+    let Some(Verdict::Propose(slot)) = verdict else { panic!("{verdict:?}") };
+    (queue, slot)
+}
+
+/// Offers a write that has been unread since 50 ms.
+fn sheds_unread(queue: &mut WriteQueue<()>, write: Write) -> bool {
+    let mut backlog = Backlog::default();
+    assert!(!backlog.on_busy(ms(0)) && backlog.on_busy(ms(50)));
+    (0..100).for_each(|_| backlog.on_request());
+    let unread = backlog.unread(|| write.arrived).unwrap();
+    queue.sheds_unread(write.arrived, write.id.connection, unread, write.timeout, true)
+}
+
+#[test]
+fn only_light_clients_pass_the_window_while_the_heavy_ones_are_shed_unread() {
+    let (mut queue, _) = blocked_queue();
+    assert!(sheds_unread(&mut queue, write(0, 1_900, 2_000)));
+    assert_eq!([0, LIGHT].map(|client| queue.admit(write(client, 1_900, 2_000), false).is_some()), [false, true]);
+    queue.wait(write(0, 1_900, 2_000), ());
+    assert!(queue.poll(ms(1_901)).is_some(), "the probe is still due");
+}
+
+#[test]
+fn short_deadlines_of_one_client_shed_no_other() {
+    let (mut queue, slot) = blocked_queue();
+    assert_eq!(
+        [(0, 10), (1, 2_000), (0, 2_000)]
+            .map(|(client, timeout)| sheds_unread(&mut queue, write(client, 700, timeout))),
+        [true, false, true]
+    );
+    queue.wait(write(2, 700, 10), ());
+    queue.wait(write(3, 100, 1_000), ());
+    queue.on_applied(ms(710), slot);
+    assert!(matches!([(); 2].map(|()| queue.poll(ms(710)).unwrap().1), [Verdict::Reject, Verdict::Propose(_)]));
+}
+
+#[test]
+fn refusal_keeps_the_base_latency() {
+    let (mut queue, slot) = blocked_queue();
+    queue.on_applied(ms(900), slot);
+    let large = |now| Write { bytes: 1 << 20, ..write(0, now, 7_000) };
+    let Some(Verdict::Propose(slot)) = queue.admit(large(900), false) else { panic!("the window is empty") };
+    queue.on_failed(ms(900), slot);
+    assert!([5_000, 5_500].into_iter().all(|now| queue.admit(large(now), false).is_some()));
+}
+
+#[test]
+fn uploads_after_an_idle_period_are_not_late() {
+    let mut backlog = Backlog::default();
+    backlog.on_busy(ms(0));
+    (1..100).for_each(|stream| backlog.on_partial_upload(stream, || ms(60_000)));
+    assert!(!backlog.unread(|| ms(60_010)).unwrap().has_late_uploads(ms(2_000), false));
+}
+
 #[test]
 fn turns_alternate_between_connections_and_prefer_older_reads() {
     let mut turns = ListTurns::default();
@@ -282,9 +344,10 @@ fn wait_is_the_age_of_the_oldest_ping_since_the_connection_was_drained() {
 fn many_slow_uploads_shed_writes_but_no_reads() {
     let (mut backlog, mut queue) = (Backlog::default(), WriteQueue::<()>::default());
     backlog.on_busy(ms(0));
-    (0..100_000).for_each(|stream| backlog.on_partial_upload(stream));
-    let mut sheds =
-        |now, is_write| queue.sheds_unread(ms(now), backlog.unread(|| ms(now)).unwrap(), ms(2_000), is_write);
+    (0..100_000).for_each(|stream| backlog.on_partial_upload(stream, || ms(0)));
+    let mut sheds = |now, is_write| {
+        queue.sheds_unread(ms(now), id(0, 0).connection, backlog.unread(|| ms(now)).unwrap(), ms(2_000), is_write)
+    };
     assert_eq!([sheds(1_400, true), sheds(1_600, false), sheds(1_600, true)], [false, false, true]);
     (17..=4_096).for_each(|stream| backlog.on_upload_ended(stream));
     assert_eq!(backlog.unread(|| ms(9_000)), None);

@@ -122,9 +122,19 @@ impl Window {
         }
     }
 
-    /// A request has waited for nearly all of its timeout.
-    pub(super) fn on_overload(&mut self) {
-        self.throughput.saturated = self.throughput.saturated.max(2);
+    /// A request has waited for nearly all of its timeout. If that was short, it proves no overload.
+    pub(super) fn on_too_late(&mut self, waited: Duration) {
+        if self.target() < waited {
+            self.throughput.saturated = self.throughput.saturated.max(2);
+        }
+    }
+
+    /// Sends a proposal that neither keeps the window from draining nor replaces a probe.
+    pub(super) fn send_outside(&mut self, now: Duration) -> Slot {
+        let probe_at = self.probe_at;
+        let slot = self.send(now, 1);
+        self.probe_at = probe_at;
+        slot
     }
 
     pub(super) fn send(&mut self, now: Duration, cost: u64) -> Slot {
@@ -138,12 +148,15 @@ impl Window {
         Slot { sent_at: now, position: self.sent, ahead, ahead_since: self.oldest.max(self.last.at) }
     }
 
-    pub(super) fn on_completed(&mut self, now: Duration, slot: Slot, has_queue: bool) {
-        if slot.position <= self.last.slot.position {
-            return;
-        }
-        let interval = now.saturating_sub(self.last.at);
+    /// Returns the time since the previous acknowledgement, unless that has covered this proposal.
+    pub(super) fn acknowledge(&mut self, now: Duration, slot: Slot) -> Option<Duration> {
+        let interval = (self.last.slot.position < slot.position).then(|| now.saturating_sub(self.last.at))?;
         (self.last, self.oldest) = (Completion { slot, at: now }, slot.sent_at);
+        Some(interval)
+    }
+
+    pub(super) fn on_completed(&mut self, now: Duration, slot: Slot, has_queue: bool) {
+        let Some(interval) = self.acknowledge(now, slot) else { return };
         let (latency, target) = (now.saturating_sub(slot.sent_at), self.target());
         self.probe_at = self.probe_at.max(now + target.min(PROBE_INTERVAL_MAX));
         self.base = self.base.min(latency);

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a rejected write was never proposed.
 
+use alloc::collections::BTreeMap;
 use core::net::SocketAddr;
 use core::time::Duration;
 
@@ -17,6 +18,9 @@ const OVERHEAD: u64 = 1 << 10;
 const BYPASS_MICROS_PER_BYTE: u64 = 8;
 const BYPASS_BURST: Duration = Duration::from_millis(200);
 const SHEDDING_HOLD: Duration = Duration::from_secs(1);
+/// A heavy connection's queue also runs empty, while its requests are shed or unread.
+const HEAVY_HOLD: Duration = Duration::from_secs(3);
+const HISTORIES_MAX: usize = 4_096;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Write {
@@ -34,12 +38,23 @@ pub enum Verdict {
     Reject,
 }
 
+/// What is remembered of a connection beyond its waiting writes.
+#[derive(Clone, Copy, Debug, Default)]
+struct History {
+    /// Per connection, because one client's short deadlines are no reason to reject another's requests sooner.
+    sheds_until: Duration,
+    heavy_until: Duration,
+}
+
 /// `T` wakes a write.
 #[derive(Debug)]
 pub struct WriteQueue<T> {
     queue: FairQueue<(Write, T)>,
     window: Window,
-    sheds_until: Duration,
+    histories: BTreeMap<SocketAddr, History>,
+    prune_at: Duration,
+    /// The latest among the histories.
+    heavy_until: Duration,
     /// When the allowance for passing the queue is whole again.
     bypass_full_at: Duration,
 }
@@ -49,7 +64,9 @@ impl<T> Default for WriteQueue<T> {
         Self {
             queue: FairQueue::default(),
             window: Window::default(),
-            sheds_until: Duration::ZERO,
+            histories: BTreeMap::new(),
+            prune_at: Duration::ZERO,
+            heavy_until: Duration::ZERO,
             bypass_full_at: Duration::ZERO,
         }
     }
@@ -69,8 +86,7 @@ impl<T> WriteQueue<T> {
         }
         self.window.on_blocked(now);
         if self.bypasses(write) {
-            // At its real cost, it could keep the window from draining.
-            return Some(Verdict::Propose(self.window.send(now, 1)));
+            return Some(Verdict::Propose(self.window.send_outside(now)));
         }
         let flow = self.queue.flow(write.id.connection)?;
         // Light clients would otherwise wait for memory, before they reach this queue.
@@ -82,9 +98,10 @@ impl<T> WriteQueue<T> {
     fn bypasses(&mut self, write: Write) -> bool {
         let cost = Duration::from_micros((OVERHEAD + write.bytes) * BYPASS_MICROS_PER_BYTE);
         let full_at = self.bypass_full_at.max(write.arrived) + cost;
-        let is_light = self.queue.flow(write.id.connection).is_none_or(|flow| !flow.is_heavy);
-        let bypasses =
-            is_light && (LIGHT_REQUESTS_MAX as u64) < self.waiting() && full_at <= write.arrived + BYPASS_BURST;
+        let is_light = self.queue.flow(write.id.connection).is_none_or(|flow| !flow.is_heavy)
+            && self.history(write.id.connection).heavy_until <= write.arrived;
+        let is_congested = (LIGHT_REQUESTS_MAX as u64) < self.waiting() || write.arrived < self.heavy_until;
+        let bypasses = is_light && is_congested && full_at <= write.arrived + BYPASS_BURST;
         if bypasses {
             self.bypass_full_at = full_at;
         }
@@ -96,28 +113,53 @@ impl<T> WriteQueue<T> {
         let Some(flow) = self.queue.flow(connection).filter(|flow| flow.is_heavy) else {
             return false;
         };
-        let limit = wait_max(timeout, self.waiting(), now < self.sheds_until);
+        let is_shedding = now < self.history(connection).sheds_until;
+        let limit = wait_max(timeout, self.waiting(), is_shedding);
         // Only a measured wait starts the shedding. The estimate then keeps the queue at a steady length.
         let is_late = || flow.requests.values().take(1).any(|(_, (oldest, _))| oldest.arrived + limit < now);
-        let sheds = (now < self.sheds_until || is_late())
-            && Some(limit) < self.window.time_for(now, self.queue.cost_ahead(flow));
-        self.hold(now, sheds)
+        let sheds = (is_shedding || is_late()) && Some(limit) < self.window.time_for(now, self.queue.cost_ahead(flow));
+        self.remember(now, connection, sheds, true);
+        sheds
     }
 
     /// Whether a request of any kind has waited too long in its connection.
-    pub fn sheds_unread(&mut self, now: Duration, unread: Unread, timeout: Duration, is_write: bool) -> bool {
-        let is_shedding = now < self.sheds_until;
-        self.hold(
-            now,
-            unread.is_too_late(timeout, is_shedding) || is_write && unread.has_late_uploads(timeout, is_shedding),
-        )
-    }
-
-    fn hold(&mut self, now: Duration, sheds: bool) -> bool {
+    pub fn sheds_unread(
+        &mut self,
+        now: Duration,
+        connection: SocketAddr,
+        unread: Unread,
+        timeout: Duration,
+        is_write: bool,
+    ) -> bool {
+        let is_shedding = now < self.history(connection).sheds_until;
+        let sheds =
+            unread.is_too_late(timeout, is_shedding) || is_write && unread.has_late_uploads(timeout, is_shedding);
         if sheds {
-            self.sheds_until = now + SHEDDING_HOLD;
+            self.remember(now, connection, true, true);
         }
         sheds
+    }
+
+    fn history(&self, connection: SocketAddr) -> History {
+        self.histories.get(&connection).copied().unwrap_or_default()
+    }
+
+    fn remember(&mut self, now: Duration, connection: SocketAddr, sheds: bool, is_heavy: bool) {
+        if self.prune_at <= now {
+            self.prune_at = now + HEAVY_HOLD;
+            self.histories.retain(|_, history| now < history.sheds_until.max(history.heavy_until));
+        }
+        if HISTORIES_MAX <= self.histories.len() && !self.histories.contains_key(&connection) {
+            return;
+        }
+        let history = self.histories.entry(connection).or_default();
+        if sheds {
+            history.sheds_until = now + SHEDDING_HOLD;
+        }
+        if is_heavy {
+            self.heavy_until = now + HEAVY_HOLD;
+            history.heavy_until = self.heavy_until;
+        }
     }
 
     pub fn wait(&mut self, write: Write, waiter: T) {
@@ -132,17 +174,22 @@ impl<T> WriteQueue<T> {
         self.window.on_completed(now, slot, 0 < self.waiting());
     }
 
+    /// A proposal was refused or lost. Its latency says nothing about the pipeline.
+    pub fn on_failed(&mut self, now: Duration, slot: Slot) {
+        self.window.acknowledge(now, slot);
+    }
+
     /// Returns the next verdict. Call it after [`Self::on_applied`], and periodically while writes wait.
     pub fn poll(&mut self, now: Duration) -> Option<(T, Verdict)> {
         let (mut id, (oldest, _)) = self.queue.peek()?;
         if self.window.has_capacity() {
             // Under overload the oldest write is always about to time out, and serving it would help no client.
-            let is_overloaded = now < self.sheds_until || self.window.time_for(now, 0).is_some();
+            let is_overloaded = now < self.history(id.connection).sheds_until || self.window.time_for(now, 0).is_some();
             let margin =
                 if is_overloaded { (3 * self.window.target()).min(oldest.timeout / 2) } else { oldest.timeout / 8 };
             if oldest.arrived + oldest.timeout < now + margin {
-                self.hold(now, true);
-                self.window.on_overload();
+                self.window.on_too_late(now.saturating_sub(oldest.arrived));
+                self.remember(now, id.connection, true, false);
                 return self.queue.remove(id).map(|(_, waiter)| (waiter, Verdict::Reject));
             }
         } else if self.window.needs_probe(now) {

@@ -243,7 +243,7 @@ impl<'a, B: Backend> Proposer<'a, B> {
                 // This refusal has taken seconds, and proposals before it are still in flight.
                 result @ Err(ProposeError::TooManyRequests) => return result,
                 result => {
-                    shedder.advance_writes(slot);
+                    shedder.advance_writes(slot, result.is_ok());
                     return result;
                 }
             }

@@ -18,6 +18,7 @@ use detcd_services::request::shedder::{Method, Shedder};
 use detcd_services::request::timeout;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
+use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 
@@ -35,6 +36,9 @@ const REJECTION: &[u8] =
 const NO_ERROR: [u8; 4] = [0; 4];
 /// Shed streams on which more data may arrive.
 const STREAMS_MAX: usize = 1_024;
+
+/// Rejected requests that wait for their body. Each holds up to 16 KiB of headers outside the memory budget.
+static DRAINS: Semaphore = Semaphore::const_new(STREAMS_MAX);
 
 /// One connection's policy and output.
 pub(super) trait Host: Send {
@@ -182,8 +186,10 @@ impl FrameShedder {
 
 /// Rejects a request that h2 has read. The body is discarded first: h2 would otherwise reset the stream, and it
 /// closes a connection that keeps sending on such streams.
-pub(super) async fn reject(mut body: Incoming) -> Response<Body> {
-    let _ = tokio::time::timeout(DRAIN_TIMEOUT, async { while let Some(Ok(_)) = body.frame().await {} }).await;
+pub(super) async fn reject(mut body: impl hyper::body::Body + Unpin) -> Response<Body> {
+    if let Ok(_permit) = DRAINS.try_acquire() {
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, async { while let Some(Ok(_)) = body.frame().await {} }).await;
+    }
     let (code, message) = status::propose_error(ProposeError::TooManyRequests);
     let mut response = Response::new(Body::empty());
     let headers = response.headers_mut();

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use detcd_core::overload::backlog::Backlog;
+use detcd_core::overload::backlog::{Backlog, Unread};
 
 use super::frames::{DATA, END_STREAM, FrameHead, FrameTracker, HEADERS, PREFACE, RST_STREAM, frame};
 
@@ -40,6 +40,7 @@ pub(super) struct PingEnforcer {
     /// Whether headers or data were sent to the client since its last ping.
     was_served: bool,
     pub(super) backlog: Backlog,
+    opened: Instant,
 }
 
 impl PingEnforcer {
@@ -56,6 +57,7 @@ impl PingEnforcer {
             strikes: 0,
             was_served: false,
             backlog: Backlog::default(),
+            opened: Instant::now(),
         }
     }
 
@@ -74,7 +76,9 @@ impl PingEnforcer {
         let mut last_stream = self.last_stream;
         self.received.scan(bytes, |FrameHead { length, kind, flags, stream }| match kind {
             DATA if flags & END_STREAM != 0 => self.backlog.on_upload_ended(stream),
-            DATA if UPLOAD_FRAME_BYTES_MIN <= length => self.backlog.on_partial_upload(stream),
+            DATA if UPLOAD_FRAME_BYTES_MIN <= length => {
+                self.backlog.on_partial_upload(stream, || self.opened.elapsed())
+            }
             RST_STREAM => self.backlog.on_upload_ended(stream),
             PING if flags & ACK == 0 => pings += 1,
             PING => self.backlog.on_ping_acknowledged(),
@@ -91,9 +95,13 @@ impl PingEnforcer {
     }
 
     /// Much input was read without a pause. Returns a frame to send, if one is due.
-    pub(super) fn on_busy(&mut self, now: Duration) -> Option<&'static [u8]> {
+    pub(super) fn on_busy(&mut self) -> Option<&'static [u8]> {
         // h2 sends its SETTINGS before it reads a request.
-        (0 < self.last_stream && self.backlog.on_busy(now)).then_some(BACKLOG_PING)
+        (0 < self.last_stream && self.backlog.on_busy(self.opened.elapsed())).then_some(BACKLOG_PING)
+    }
+
+    pub(super) fn unread(&self) -> Option<Unread> {
+        self.backlog.unread(|| self.opened.elapsed())
     }
 
     pub(super) const fn is_between_sent_frames(&self) -> bool {

@@ -14,7 +14,7 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
 use detcd_core::overload::backlog::Unread;
@@ -54,7 +54,6 @@ struct Shared {
     read_bytes: u64,
     /// Since the socket was last drained, or the connection was reported as busy.
     busy_bytes: u64,
-    opened: Instant,
 }
 
 impl BufferedSocket {
@@ -71,7 +70,6 @@ impl BufferedSocket {
             read_bytes: 0,
             busy_bytes: 0,
             inserted: Vec::new(),
-            opened: Instant::now(),
         };
         Self { shared: Arc::new(Mutex::new(shared)), streams: Arc::default() }
     }
@@ -83,8 +81,7 @@ impl BufferedSocket {
 
     /// How long the request that was just read has waited, if the connection has a backlog.
     pub(crate) fn unread(&self) -> Option<Unread> {
-        let shared = self.lock();
-        shared.pings.backlog.unread(|| shared.opened.elapsed())
+        self.lock().pings.unread()
     }
 
     /// Queues whole frames. Reading pauses while the client does not take them.
@@ -146,7 +143,7 @@ impl Shared {
         (self.read_bytes, self.busy_bytes) = (self.read_bytes + bytes, self.busy_bytes + bytes);
         if READ_BYTES_MAX <= self.busy_bytes {
             self.busy_bytes = 0;
-            self.inserted.extend(self.pings.on_busy(self.opened.elapsed()).unwrap_or_default());
+            self.inserted.extend(self.pings.on_busy().unwrap_or_default());
         }
     }
 
@@ -336,5 +333,16 @@ mod tests {
         assert!(socket.lock().buffer.len() <= BUFFER_BYTES_MAX);
         drop(peer);
         assert!(poll_fn(|context| socket.poll_send(context)).await.is_err(), "the peer has disconnected");
+    }
+
+    #[tokio::test]
+    async fn inserted_frames_are_limited_while_another_frame_is_incomplete() {
+        let (mut socket, mut peer) = pair().await;
+        socket.write_all(&[0, 0, 9]).await.unwrap();
+        peer.write_all(b"PR").await.unwrap();
+        for is_ok in [true, false] {
+            socket.insert_frames(&vec![0; INSERTED_BYTES_MAX]);
+            assert_eq!(socket.read_u8().await.is_ok(), is_ok);
+        }
     }
 }

@@ -320,6 +320,7 @@ async fn stream_range<B: Backend>(
                 if chunks.send(Ok(message)).await.is_err() || is_last {
                     return Ok(());
                 }
+                member.shedder().next_turn(&mut large_read).await?;
                 started = Instant::now();
             }
         }

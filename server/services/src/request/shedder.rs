@@ -161,7 +161,7 @@ impl Shedder {
             self.is_polling.store(true, Ordering::Relaxed);
             while 0 < self.waiting_writes() {
                 tokio::time::sleep(POLL_INTERVAL).await;
-                self.advance_writes(None);
+                self.advance_writes(None, false);
             }
             self.is_polling.store(false, Ordering::Relaxed);
         }
@@ -185,7 +185,9 @@ impl Shedder {
     /// Decides from its headers alone whether to reject a request, and counts that rejection.
     pub fn sheds(&self, client: SocketAddr, method: Method, timeout: Option<Duration>, unread: Option<Unread>) -> bool {
         let (now, timeout) = (self.epoch.elapsed(), self.limit(timeout));
-        if unread.is_some_and(|unread| lock(&self.writes).sheds_unread(now, unread, timeout, method == Method::Write)) {
+        if unread.is_some_and(|unread| {
+            lock(&self.writes).sheds_unread(now, client, unread, timeout, method == Method::Write)
+        }) {
             self.record(Queue::Connection, client);
             return true;
         }
@@ -197,7 +199,7 @@ impl Shedder {
         sheds
     }
 
-    /// Waits until a write may be proposed. Once it is applied, pass the slot to [`Self::advance_writes`].
+    /// Waits until a write may be proposed. Once it has a result, pass the slot to [`Self::advance_writes`].
     pub(crate) async fn admit_write(&self, request: Sheddable, bytes: usize) -> Result<Slot, ProposeError> {
         let (id, now) = (self.new_id(request.connection), Instant::now());
         let timeout = self.limit(request.deadline.map(|deadline| deadline.saturating_duration_since(now)));
@@ -228,9 +230,13 @@ impl Shedder {
         }
     }
 
-    pub(crate) fn advance_writes(&self, applied: Option<Slot>) {
+    pub(crate) fn advance_writes(&self, ended: Option<Slot>, is_applied: bool) {
         let (now, mut writes) = (self.epoch.elapsed(), lock(&self.writes));
-        applied.into_iter().for_each(|slot| writes.on_applied(now, slot));
+        match ended {
+            Some(slot) if is_applied => writes.on_applied(now, slot),
+            Some(slot) => writes.on_failed(now, slot),
+            None => {}
+        }
         while let Some((waiter, verdict)) = writes.poll(now) {
             let _ = waiter.send(verdict);
         }

@@ -153,3 +153,11 @@ async fn block_that_spans_frames_closes_the_connection_only_if_the_tables_differ
         assert_eq!(input.read_to_end(&mut Vec::new()).await.ok(), expected);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn rejections_that_wait_for_a_body_are_limited() {
+    let silent = || Body::from_stream(futures_util::stream::pending::<std::io::Result<Vec<u8>>>());
+    let mut rejections: Vec<_> = (0..2 * STREAMS_MAX).map(|_| Box::pin(reject(silent()))).collect();
+    rejections.retain_mut(|rejection| futures_util::FutureExt::now_or_never(rejection).is_none());
+    assert_eq!(rejections.len(), STREAMS_MAX);
+}
