@@ -229,6 +229,9 @@ impl AsyncWrite for BufferedSocket {
             }
             return Poll::Ready(Ok(written));
         }
+        // A large write is usually followed by more, and doubling would copy them all.
+        let additional = if BUFFER_BYTES_MAX / 8 < bytes { BUFFER_BYTES_MAX - shared.buffer.len() } else { bytes };
+        shared.buffer.reserve(additional);
         for slice in slices {
             shared.pings.on_sent(slice);
             shared.buffer.extend_from_slice(slice);

@@ -27,6 +27,8 @@ const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 const EVENTS_KEY: u8 = 11 << 3 | 2;
 /// The most frames that one event is split into. Each frame may require reading it from the store again.
 const PARTS_MAX: usize = 16;
+/// Enough for a pod and its previous value, so that the frame is not copied as it grows.
+const RESERVED_BYTES_MAX: usize = 32 << 10;
 /// What `fragment: true` adds to a response.
 const FRAGMENT_FLAG_BYTES: usize = 2;
 
@@ -237,7 +239,7 @@ impl EventWriter {
 /// Writes gRPC's prefix and `response`, for a message in which `event_bytes` of events follow.
 pub(crate) fn write_head(response: &WatchResponse, event_bytes: usize, out: &mut Vec<u8>) {
     let length = response.encoded_len();
-    out.reserve(5 + length + event_bytes.min(4096));
+    out.reserve(5 + length + event_bytes.min(RESERVED_BYTES_MAX));
     // Not compressed.
     out.put_u8(0);
     out.put_u32(u32::try_from(length + event_bytes).expect("the message was measured"));
