@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::key_range::{KeyRange, KeyRangeEnd};
 use super::pending_writes::{LiveChunk, PendingWrites};
-use super::view::{Scan, View};
+use super::view::{RunChunk, Scan, View};
 use crate::command::DeleteRangeRequest;
 use crate::ids::Revision;
 use crate::reply::DeleteRangeReply;
@@ -55,10 +55,20 @@ impl DeleteRun {
                 keys_max: *budget,
                 visits_max: *budget,
             };
-            let LiveChunk { keys, visited, resume } = pending.keys(view, &scan);
+            let (visited, resume) = if let Some(first) = pending.next_direct_run().filter(|_| !self.prev_kv) {
+                let RunChunk { run, visited, resume } = view.tombstones(&scan, first);
+                if let Some(run) = run {
+                    self.deleted += run.count() as i64;
+                    pending.push_run(run);
+                }
+                (visited, resume)
+            } else {
+                let LiveChunk { keys, visited, resume } = pending.keys(view, &scan);
+                keys.iter().for_each(|live| self.record_deleted(live.key.metadata.modified));
+                pending.delete_all(keys.into_iter().map(|live| (live.key.key, live.before)).collect());
+                (visited, resume)
+            };
             *budget = budget.saturating_sub(visited.max(1));
-            keys.iter().for_each(|live| self.record_deleted(live.key.metadata.modified));
-            pending.delete_all(keys.into_iter().map(|live| (live.key.key, live.before)).collect());
             match resume {
                 Some(resume) => self.after = Some(resume),
                 None => return Some(self.reply(pending)),

@@ -18,7 +18,7 @@ use core::ops::{Bound, ControlFlow};
 use bytes::Bytes;
 
 use super::key_range::{KeyRange, KeyRangeEnd};
-use super::view::{CountChunk, KeyAt, KeyChunk, KeyMetadata, Scan};
+use super::view::{CountChunk, KeyAt, KeyChunk, KeyMetadata, RunChunk, Scan};
 use crate::ids::Revision;
 use crate::types::TombstoneRun;
 
@@ -243,6 +243,18 @@ impl KeyIndex {
             keys.len() < keys_max
         });
         KeyChunk { keys, visited, resume }
+    }
+
+    /// Like [`Self::keys`], as tombstones from revision `first` on.
+    #[must_use]
+    pub fn tombstones(&self, scan: &Scan<'_>, first: Revision) -> RunChunk {
+        let (mut keys, mut ends) = (Vec::new(), Vec::new());
+        let (visited, resume) = self.walk(scan, |key, _| {
+            key.append_to(&mut keys);
+            ends.push(keys.len());
+            ends.len() < scan.keys_max
+        });
+        RunChunk { run: TombstoneRun::from_joined(first, keys, &ends), visited, resume }
     }
 
     /// Counts the live keys in the next chunk of a range. At a recent revision, only the ends of the range are visited.

@@ -35,4 +35,4 @@ pub use crate::types::key_range::{self, KeyRange, KeyRangeEnd};
 pub use index::KeyIndex;
 pub use range::{Progress, RangeRead, RangeReply};
 pub use stream::{StreamChunk, StreamEnd, StreamRead};
-pub use view::{CountChunk, KeyAt, KeyChunk, KeyMetadata, KeyValue, ReadPoint, Scan, View};
+pub use view::{CountChunk, KeyAt, KeyChunk, KeyMetadata, KeyValue, ReadPoint, RunChunk, Scan, View};

@@ -175,7 +175,15 @@ impl PendingWrites {
                 }
             }
         }
-        let run = TombstoneRun::new(self.next_revision(), &keys);
+        self.push_run(TombstoneRun::new(self.next_revision(), &keys));
+    }
+
+    /// The revision of the next run, if it can come straight from the store: no other operation touches its keys.
+    pub(crate) fn next_direct_run(&self) -> Option<Revision> {
+        (self.touched.is_none() && SINGLE_CHANGES_MAX <= self.changes).then(|| self.next_revision())
+    }
+
+    pub(crate) fn push_run(&mut self, run: TombstoneRun) {
         self.changes += run.count();
         self.runs.push(run.clone());
         self.writes.push(Write::Tombstones(run));

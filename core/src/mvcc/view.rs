@@ -14,6 +14,7 @@ use crate::auth::AuthStore;
 use crate::ids::{LeaseId, Revision};
 use crate::lease::LeaseRow;
 use crate::membership::Membership;
+use crate::types::TombstoneRun;
 pub use crate::types::rows::{KeyValue, ReadPoint};
 
 /// Read access to the store.
@@ -36,6 +37,13 @@ pub trait View {
 
     /// The next chunk of live keys in a range, in key order.
     fn keys(&self, scan: &Scan<'_>) -> KeyChunk;
+
+    /// Like [`View::keys`], as tombstones from revision `first` on. A store may avoid the allocation for each key.
+    fn tombstones(&self, scan: &Scan<'_>, first: Revision) -> RunChunk {
+        let KeyChunk { keys, visited, resume } = self.keys(scan);
+        let keys: Vec<_> = keys.into_iter().map(|entry| entry.key).collect();
+        RunChunk { run: (!keys.is_empty()).then(|| TombstoneRun::new(first, &keys)), visited, resume }
+    }
 
     /// Counts the live keys in the next chunk of a range.
     fn count(&self, scan: &Scan<'_>) -> CountChunk;
@@ -107,6 +115,14 @@ pub struct KeyChunk {
     /// The number of index entries visited.
     pub visited: usize,
     /// Where the next step resumes, or `None` if the range is exhausted.
+    pub resume: Option<Bytes>,
+}
+
+/// A [`KeyChunk`] that is about to be deleted.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct RunChunk {
+    pub run: Option<TombstoneRun>,
+    pub visited: usize,
     pub resume: Option<Bytes>,
 }
 

@@ -33,6 +33,11 @@ impl TombstoneRun {
         Self { first, keys: joined.into(), ends }
     }
 
+    /// Like [`Self::new`], for sorted keys that are already joined. `None` if there are none.
+    pub(crate) fn from_joined(first: Revision, keys: Vec<u8>, ends: &[usize]) -> Option<Self> {
+        (!ends.is_empty()).then(|| Self { first, keys: keys.into_boxed_slice().into(), ends: ends.into() })
+    }
+
     /// The number of tombstones.
     #[must_use]
     pub fn count(&self) -> usize {

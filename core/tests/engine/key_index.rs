@@ -148,7 +148,10 @@ fn scan_all(index: &KeyIndex, range: &KeyRange, at: Revision, steps: (usize, usi
     let (keys_max, visits_max) = steps;
     let (mut keys, mut after) = (Vec::new(), None::<Bytes>);
     loop {
-        let chunk = index.keys(&Scan { range, at, after: after.as_deref(), keys_max, visits_max });
+        let scan = Scan { range, at, after: after.as_deref(), keys_max, visits_max };
+        let (chunk, deleted) = (index.keys(&scan), index.tombstones(&scan, Revision::new(1, 0)));
+        let tombstones = deleted.run.iter().flat_map(TombstoneRun::iter).map(|(_, key)| key);
+        assert!(tombstones.eq(chunk.keys.iter().map(|entry| &entry.key[..])) && deleted.resume == chunk.resume);
         assert!(chunk.keys.len() <= keys_max && chunk.visited <= visits_max);
         keys.extend(chunk.keys);
         after = chunk.resume;

@@ -56,7 +56,7 @@ use detcd_core::ids::{Index, LeaseId, Revision, Term};
 use detcd_core::lease::{LeaseRow, LeaseTable};
 use detcd_core::membership::{Membership, Version};
 use detcd_core::mvcc::checkpoint::CheckpointPolicy;
-use detcd_core::mvcc::{CountChunk, KeyChunk, KeyIndex, KeyMetadata, KeyValue, Scan, View};
+use detcd_core::mvcc::{CountChunk, KeyChunk, KeyIndex, KeyMetadata, KeyValue, RunChunk, Scan, View};
 use tokio::sync::Notify;
 
 use self::backend::{Backend, Size};
@@ -473,6 +473,10 @@ impl<B: Backend> View for ReadView<B> {
 
     fn keys(&self, scan: &Scan<'_>) -> KeyChunk {
         self.store.read().index.keys(scan)
+    }
+
+    fn tombstones(&self, scan: &Scan<'_>, first: Revision) -> RunChunk {
+        self.store.read().index.tombstones(scan, first)
     }
 
     fn count(&self, scan: &Scan<'_>) -> CountChunk {

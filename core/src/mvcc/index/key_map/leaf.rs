@@ -40,8 +40,12 @@ impl Key<'_> {
     /// Overwrites `key` with this key.
     pub(in super::super) fn copy_to(self, key: &mut Vec<u8>) {
         key.clear();
-        key.extend_from_slice(self.shared);
-        key.extend_from_slice(self.suffix);
+        self.append_to(key);
+    }
+
+    pub(in super::super) fn append_to(self, bytes: &mut Vec<u8>) {
+        bytes.extend_from_slice(self.shared);
+        bytes.extend_from_slice(self.suffix);
     }
 
     pub(in super::super) fn to_bytes(self) -> Bytes {
