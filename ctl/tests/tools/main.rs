@@ -3,6 +3,7 @@
 //! They cover features that only these tools have. `make conformance` compares the rest with etcd's tools.
 #![allow(clippy::unwrap_used)]
 
+mod audit;
 mod backup;
 mod backup_faults;
 mod client;

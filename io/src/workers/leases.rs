@@ -39,7 +39,11 @@ pub struct LessorTask<B> {
     timeout: Duration,
     leadership_check: Option<LeadershipCheck>,
     proposals: Vec<PendingProposal>,
+    /// Called for each expired lease that this task has revoked.
+    pub on_expired: Option<ExpiryObserver>,
 }
+
+pub type ExpiryObserver = Box<dyn Fn(LeaseId, &Applied) + Send + Sync>;
 
 /// A ReadIndex request in flight that confirms this member's leadership.
 struct LeadershipCheck {
@@ -67,7 +71,7 @@ impl<B: Backend> LessorTask<B> {
     /// Creates the task for `store`. `timeout` is the timeout of a client request.
     #[must_use]
     pub const fn new(store: Store<B>, driver: DriverHandle, timeout: Duration) -> Self {
-        Self { store, driver, timeout, leadership_check: None, proposals: Vec::new() }
+        Self { store, driver, timeout, leadership_check: None, proposals: Vec::new(), on_expired: None }
     }
 
     /// Runs until the driver stops.
@@ -121,7 +125,8 @@ impl<B: Backend> LessorTask<B> {
         self.proposals.retain_mut(|proposal| match proposal.response.try_recv() {
             Ok(Ok(applied)) => {
                 match applied.reply {
-                    Ok(_) if matches!(proposal.action, Action::Revoke(_)) => {
+                    Ok(_) if let Action::Revoke(id) = proposal.action => {
+                        self.on_expired.iter().for_each(|observer| observer(id, &applied));
                         store.lease_counts().expired.fetch_add(1, Ordering::Relaxed);
                     }
                     // The lease was already revoked by another request.

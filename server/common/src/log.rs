@@ -5,6 +5,7 @@
 //! There are two entry points. The composition root calls [`Log::write`], because it needs severities and list fields
 //! that `tracing` lacks. All other code logs through a `tracing` layer.
 
+mod buffered;
 mod journal;
 mod output;
 mod queue;
@@ -26,6 +27,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 use tracing_subscriber::registry::LookupSpan;
 
+pub use buffered::BufferedLog;
 pub use output::{OpenError, Output, open};
 pub use queue::LineQueue;
 use recent::RecentLines;

@@ -20,6 +20,7 @@ use detcd_io::codec::entry;
 use detcd_io::store::backend::Backend;
 use tonic::Status;
 
+use crate::audit::{Call, Change, Outcome, Record};
 use crate::context::ServerContext;
 use crate::credentials::authenticator::TokenKind;
 use crate::read_index::read_barrier;
@@ -111,8 +112,14 @@ impl<'a, B: Backend> Authorizer<'a, B> {
         }
         let info = self.identify(caller).await.map_err(rejection_status)?;
         let view = self.member.store().view();
-        permit::check(&view, &info, action)
-            .map_err(|denial| rejection_status(self.on_denial(caller, &info, &denial)))?;
+        if let Err(denial) = permit::check(&view, &info, action) {
+            let status = rejection_status(self.on_denial(caller, &info, &denial));
+            if let (Some(log), Action::Administer) = (self.member.audit_log().get(), action) {
+                let call = Box::new((info.username, Call::new(refusals::method_name(caller.request_type), None)));
+                log.begin(caller.address(), Change::Call(call)).finish(Outcome::Failed(status.message()));
+            }
+            return Err(status);
+        }
         let revision = match action {
             Action::Range(_) | Action::ReadTxn(_) => info.revision,
             _ => view.auth().revision(),
@@ -135,6 +142,13 @@ impl<'a, B: Backend> Authorizer<'a, B> {
         // As in etcd, there is no recheck if users or roles change in the meantime.
         let _permit = self.permit(&caller, Action::Administer).await?;
         Ok(Administrator(caller))
+    }
+
+    /// Starts the audit record of an administrator's call.
+    pub(crate) async fn audit(&self, admin: &Administrator, call: Call) -> Record<'a> {
+        let Some(log) = self.member.audit_log().get() else { return Record::default() };
+        let user = self.identify(admin.caller()).await.unwrap_or_default().username;
+        log.begin(admin.caller().address(), Change::Call(Box::new((user, call))))
     }
 
     /// Checks permission for a watch on the range as the client sent it, before any later normalization.

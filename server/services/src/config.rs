@@ -41,6 +41,7 @@ use detcd_io::store::overlay::OverlayLimits;
 use detcd_io::workers::apply::ApplyBudget;
 use detcd_io::workers::compact::CompactionPace;
 
+use crate::audit::AuditConfig;
 use crate::credentials::authenticator::Auth;
 use crate::fanout;
 
@@ -62,6 +63,7 @@ pub struct Config {
     pub store: Store,
     pub watch: Watch,
     pub logging: Logging,
+    pub audit: AuditConfig,
     pub warnings: Warnings,
     pub auth: Auth,
     pub features: Features,

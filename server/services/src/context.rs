@@ -29,6 +29,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
+use crate::audit::AuditLog;
 use crate::credentials::authenticator::Authenticator;
 use crate::fanout::handle::FanoutHandle;
 use crate::peers::forward::{ForwardFuture, MemberClient};
@@ -174,6 +175,7 @@ struct Inner<B> {
     diverter: Arc<Diverter>,
     shedder: Arc<Shedder>,
     renewals: RenewalQueues,
+    audit_log: OnceLock<Arc<AuditLog>>,
     backup_status: watch::Sender<Option<BackupStatus>>,
     fanout: FanoutHandle,
     maintenance: MaintenanceHandles,
@@ -206,6 +208,7 @@ impl<B: Backend> ServerContext<B> {
                 admission: Admission::default(),
                 diverter: Arc::new(Diverter::new(limits.timeout, limits.election_timeout())),
                 renewals: RenewalQueues::default(),
+                audit_log: OnceLock::new(),
                 backup_status: watch::Sender::new(None),
                 fanout,
                 maintenance,
@@ -249,6 +252,12 @@ impl<B: Backend> ServerContext<B> {
     #[must_use]
     pub fn shedder(&self) -> &Arc<Shedder> {
         &self.inner.shedder
+    }
+
+    /// The host sets it before the member runs, if one is configured.
+    #[must_use]
+    pub fn audit_log(&self) -> &OnceLock<Arc<AuditLog>> {
+        &self.inner.audit_log
     }
 
     pub(crate) fn renewals(&self) -> &RenewalQueues {

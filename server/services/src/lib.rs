@@ -4,6 +4,7 @@
 //!
 //! Each module uses only those above it:
 //! - [`request`], [`credentials`], [`peers`], [`stats`], [`respond`], [`json`], [`task`]: building blocks
+//! - [`audit`]: the audit log
 //! - [`fanout`]: watchers and event delivery
 //! - [`flags`], [`config`]: command line and configuration
 //! - [`context`]: the handles that all services share
@@ -15,6 +16,7 @@
 //! - [`root_user`]: enables authentication at the first start
 
 pub mod admission;
+pub mod audit;
 pub mod auth;
 pub mod auto_cluster;
 pub mod cluster;

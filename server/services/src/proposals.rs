@@ -18,6 +18,7 @@ use detcd_io::stats::ops::Op;
 use detcd_io::store::backend::Backend;
 use tonic::Status;
 
+use crate::audit::{Change, Outcome};
 use crate::auth::Authorizer;
 use crate::context::ServerContext;
 use crate::read_index::LEADER_POLL;
@@ -82,7 +83,7 @@ impl<'a, B: Backend> Proposer<'a, B> {
         if matches!(field, Field::Put | Field::Txn | Field::DeleteRange) {
             let remaining = self.member.admission().ambiguous_writes.get();
             ambiguous_writes = remaining.map(|remaining| (remaining, self.member.store().current()));
-            let address = caller.timeline.as_ref().and_then(|timeline| Some(timeline.client()?.ip().to_canonical()));
+            let address = caller.address().map(|address| address.ip().to_canonical());
             self.member.counters().writers.on_write(&info.username, address, message);
         }
         let started = Instant::now();
@@ -118,7 +119,7 @@ impl<'a, B: Backend> Proposer<'a, B> {
             matches!(field, Field::Put | Field::Txn | Field::DeleteRange | Field::LeaseGrant | Field::LeaseRevoke);
         let sheddable = caller.sheddable.filter(|_| is_data && !is_urgent);
         // Pinned here so that it is stored once, instead of in every future that it is passed to.
-        let proposal = pin!(self.propose_to_leader(ticket, &payload, is_urgent, sheddable, &leaderless));
+        let proposal = pin!(self.propose_to_leader(caller, ticket, &payload, is_urgent, sheddable, &leaderless));
         caller.enter(Phase::Unanswered);
         let applied = self.wait_for_apply(proposal, &leaderless).await?;
         if let (Some(timeline), Some(times)) = (&caller.timeline, applied.times) {
@@ -213,6 +214,7 @@ impl<'a, B: Backend> Proposer<'a, B> {
     /// Proposes, retrying until a leader accepts proposals. `leaderless` is set while the request waits for one.
     async fn propose_to_leader(
         &self,
+        caller: &Caller,
         ticket: Ticket,
         payload: &Bytes,
         is_urgent: bool,
@@ -226,6 +228,9 @@ impl<'a, B: Backend> Proposer<'a, B> {
             slot = Some(shedder.admit_write(request, payload.len()).await?);
             leaderless.store(false, Ordering::Relaxed);
         }
+        let audit_log = self.member.audit_log().get();
+        let mut record =
+            audit_log.map(|log| log.begin(caller.address(), Change::Entry(payload.clone()))).unwrap_or_default();
         let mut backoff = FIRST_LEADER_POLL;
         loop {
             wait_for_leader(leaderless, || self.lacks_leader()).await;
@@ -244,6 +249,7 @@ impl<'a, B: Backend> Proposer<'a, B> {
                 result @ Err(ProposeError::TooManyRequests) => return result,
                 result => {
                     shedder.advance_writes(slot, result.is_ok());
+                    record.finish(result.as_ref().map_or(Outcome::Unknown, Outcome::Applied));
                     return result;
                 }
             }

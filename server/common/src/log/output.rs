@@ -28,11 +28,15 @@ pub enum Output {
 #[derive(Debug, thiserror::Error)]
 #[error("failed to open log file {path:?} from --log-outputs: {cause}")]
 pub struct OpenError {
-    path: PathBuf,
-    cause: io::Error,
+    pub path: PathBuf,
+    pub cause: io::Error,
 }
 
 impl OpenError {
+    pub(super) fn is_disk_full(&self) -> bool {
+        matches!(self.cause.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+    }
+
     /// The suggested remedy.
     #[must_use]
     pub fn hint(&self) -> String {
@@ -65,7 +69,7 @@ pub fn open(outputs: &[Output]) -> Result<Box<dyn Write + Send>, OpenError> {
     for output in outputs {
         match open_one(output) {
             // A full disk must not prevent a start.
-            Err(error) if matches!(error.cause.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+            Err(error) if error.is_disk_full() => {
                 let _ = writeln!(io::stderr(), "{error}; logging to stderr instead until the next restart");
                 if !std::mem::replace(&mut has_stderr, true) {
                     writers.push(open_one(&Output::Stderr)?);
@@ -77,7 +81,7 @@ pub fn open(outputs: &[Output]) -> Result<Box<dyn Write + Send>, OpenError> {
     Ok(if writers.len() == 1 { writers.remove(0) } else { Box::new(MultiWriter(writers)) })
 }
 
-fn open_one(output: &Output) -> Result<Box<dyn Write + Send>, OpenError> {
+pub(super) fn open_one(output: &Output) -> Result<Box<dyn Write + Send>, OpenError> {
     Ok(match output {
         Output::Stderr => Box::new(io::stderr()),
         Output::Stdout => Box::new(io::stdout()),

@@ -89,9 +89,8 @@ impl Write for RotatedFile {
         if self.bytes > 0 && self.rotation.file_bytes_max < self.bytes + line.len() as u64 {
             self.rotate();
         }
-        self.bytes += line.len() as u64;
-        self.file.write_all(line)?;
-        Ok(line.len())
+        // The rest of a partial write still fits, so it goes to the same file.
+        self.file.write(line).inspect(|written| self.bytes += *written as u64)
     }
 
     fn flush(&mut self) -> io::Result<()> {

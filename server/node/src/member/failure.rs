@@ -1,7 +1,7 @@
 //! Why a member stops with an error, and the fatal log line for each cause.
 
 use detcd_backup::error::BackupError;
-use detcd_common::log::{Line, Severity};
+use detcd_common::log::{Line, OpenError, Severity};
 use detcd_io::boot::execute::BootError;
 use detcd_io::fault::Fault;
 use detcd_member::lifecycle;
@@ -17,11 +17,16 @@ pub enum Failure {
     /// Cluster discovery failed.
     Discovery(DiscoveryError),
     /// A port could not be bound.
-    Listener { network: &'static str, address: String, cause: String },
+    Listener {
+        network: &'static str,
+        address: String,
+        cause: String,
+    },
     /// A certificate, key or CRL is unusable.
     Tls(TlsFileError),
     /// The backup URL or a recipient is invalid.
     Backup(BackupError),
+    AuditLog(OpenError),
     /// A fatal local error, such as a disk failure.
     Fault(Fault),
     /// The process could not be set up.
@@ -74,6 +79,10 @@ impl Failure {
             }
             Self::Backup(error) => {
                 Line::new(Severity::Fatal, "failed to set up backup").with("error", error.to_string())
+            }
+            Self::AuditLog(error) => {
+                let line = Line::new(Severity::Fatal, "failed to open an output of --audit-log-outputs");
+                with_hint(line.with("error", format!("{}: {}", error.path.display(), error.cause)), &error.hint())
             }
             Self::Panic(message) => {
                 let line = Line::new(Severity::Fatal, "stopping after a panic").with("error", message.as_str());

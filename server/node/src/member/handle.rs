@@ -69,7 +69,13 @@ impl MemberHandle {
         let shutdown = environment.shutdown.clone();
         let ((connector, sockets), (outcome_sender, outcome)) = (mpsc::channel(1), watch::channel(None));
         let in_process = Arc::new(Mutex::new(sockets));
-        let shared = Shared { environment, scope: Arc::clone(&scope), in_process, serving: watch::Sender::new(None) };
+        let shared = Shared {
+            environment,
+            scope: Arc::clone(&scope),
+            in_process,
+            audit_log: Default::default(),
+            serving: watch::Sender::new(None),
+        };
         let serving = shared.serving.subscribe();
         let main = move || {
             let body = || {

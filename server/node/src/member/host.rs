@@ -157,6 +157,10 @@ impl<'a> Host for RealHost<'a> {
         let Resources { config, shared, counters, .. } = self.resources;
         let Ports { mut clients, monitors, peers, starting, closing_peers, places, dialer, agent } = self.ports;
         let network = self.network.expect("a member connects before it is assembled");
+        if let Some(log) = shared.audit_log.get().cloned() {
+            parts.member.audit_log().get_or_init(|| Arc::clone(&log));
+            parts.lessor.on_expired = Some(Box::new(move |lease, applied| log.on_lease_expired(lease, applied)));
+        }
         let socket = sockets::listen_in_process(Arc::clone(&shared.in_process));
         clients.push((Protocols::Grpc, Listener { socket, slots: Arc::clone(&places[0]) }));
         let sources = Sources {

@@ -4,7 +4,7 @@
 //! attributes, which is exactly what `ready to serve client requests` and systemd's readiness notification mean.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -21,6 +21,7 @@ use detcd_member::backup::Backup;
 use detcd_member::lifecycle::{self, ExitReason};
 use detcd_member::restart::{Next, after_stop};
 use detcd_member::start::{self, Start, Stopped, boot_config};
+use detcd_services::audit::AuditLog;
 use detcd_services::config::Config;
 use detcd_services::config::discovery::Timeouts;
 use detcd_services::context::ServerContext;
@@ -107,6 +108,7 @@ pub(super) struct Shared {
     pub(super) environment: Environment,
     pub(super) scope: Arc<Scope>,
     pub(super) in_process: InProcessSockets,
+    pub(super) audit_log: OnceLock<Arc<AuditLog>>,
     /// The member, while it serves clients.
     pub(super) serving: watch::Sender<Option<ServerContext<Lmdb>>>,
 }
@@ -137,6 +139,16 @@ impl Threads {
 
 /// Runs a member until a signal, a failure or the abort of its scope stops it. An abort is reported as SIGKILL.
 pub(super) fn run(config: &Config, shared: &Shared) -> Result<ExitReason<c_int>, Failure> {
+    if !config.audit.outputs.is_empty() {
+        let log = AuditLog::open(&config.audit, &config.start_options.name).map_err(Failure::AuditLog)?;
+        shared.audit_log.get_or_init(|| Arc::new(log));
+    }
+    let result = run_and_restart(config, shared);
+    shared.audit_log.get().inspect(|log| log.outputs.flush());
+    result
+}
+
+fn run_and_restart(config: &Config, shared: &Shared) -> Result<ExitReason<c_int>, Failure> {
     let rollback = RollbackGuard::new(config, &shared.environment.shutdown);
     let mut corruption = None;
     loop {

@@ -227,6 +227,10 @@ impl Metrics {
         member_stats::add_promotions(&mut out, member.counters());
         auth::add(&mut out, &member.counters().refusals);
         corruption::add(&mut out, member.counters(), member.store().is_auth_enabled());
+        if let Some(log) = member.audit_log().get() {
+            let help = "Audit log lines that were dropped because an output was blocked or failing.";
+            out.counters("etcd_server_audit_lines_lost_total", help).count(&[], log.outputs.lost());
+        }
         overload::add(&mut out, member.shedder());
         health::add(&mut out, member.identity().member, member.diverter());
         backup::add(&mut out, member.backup_status().borrow().as_ref());

@@ -17,6 +17,7 @@ use detcd_io::codec::conf_change::{self, ProposedChange};
 use detcd_io::store::backend::Backend;
 use tonic::Status;
 
+use crate::audit::{Call, Outcome};
 use crate::auth::Authorizer;
 use crate::context::ServerContext;
 use crate::lease::Leases;
@@ -113,7 +114,14 @@ impl<'a, B: Backend> Members<'a, B> {
                 }
             }
         };
+        // The leader's record lacks the client's address.
+        let mut record = Authorizer::new(self.member).audit(admin, Call::new("MemberPromote", Some(id))).await;
         let result = tokio::time::timeout(self.member.limits().timeout, forward).await;
+        match &result {
+            Ok(Ok(_)) => record.finish(Outcome::Succeeded),
+            Ok(Err(error)) => record.finish(Outcome::Failed(Status::from(error.clone()).message())),
+            Err(_) => {}
+        }
         result.unwrap_or_else(|_| Err(PromoteError::Other(Refused::Timeout.into())))
     }
 
@@ -154,7 +162,7 @@ impl<'a, B: Backend> Members<'a, B> {
     ///
     /// # Errors
     /// The status that etcd returns, or the member is stopping.
-    pub async fn move_leader(&self, _: &Administrator, transferee: MemberId) -> Result<(), Status> {
+    pub async fn move_leader(&self, admin: &Administrator, transferee: MemberId) -> Result<(), Status> {
         let state = self.member.driver().state();
         if state.leader() != Some(self.member.identity().member) {
             return Err(Refused::NotLeader.into());
@@ -162,6 +170,7 @@ impl<'a, B: Backend> Members<'a, B> {
         if self.member.store().membership().get(transferee).is_none_or(|member| member.is_learner) {
             return Err(Refused::BadTransferee.into());
         }
+        let mut record = Authorizer::new(self.member).audit(admin, Call::new("MoveLeader", Some(transferee))).await;
         Leases::new(self.member).checkpoint_leases().await;
         self.member
             .driver()
@@ -174,6 +183,7 @@ impl<'a, B: Backend> Members<'a, B> {
             }
             tokio::time::sleep(self.member.store().lease_settings().tick).await;
         }
+        record.finish(Outcome::Succeeded);
         Ok(())
     }
 
@@ -268,8 +278,18 @@ impl<'a, B: Backend> Members<'a, B> {
         id: MemberId,
         change: ProposedChange<'_>,
     ) -> Result<Result<Vec<membership::Member>, Rejected>, Status> {
+        let (operation, peer_urls) = match change {
+            ProposedChange::AddVoter(member) => ("MemberAdd", member.peer_urls.clone()),
+            ProposedChange::AddLearner(member) => ("MemberAddLearner", member.peer_urls.clone()),
+            ProposedChange::Update(member) => ("MemberUpdate", member.peer_urls.clone()),
+            ProposedChange::Promote => ("MemberPromote", Vec::new()),
+            ProposedChange::Remove => ("MemberRemove", Vec::new()),
+        };
+        let mut record =
+            Authorizer::new(self.member).audit(admin, Call { operation, member: Some(id), peer_urls }).await;
         let response =
             Proposer::new(self.member).propose_change(admin, |ticket| conf_change::encode(ticket, id, &change)).await?;
+        record.finish(Outcome::Applied(&response));
         Ok(response.reply.map(|reply| match reply {
             Reply::Members(members) => members,
             reply => unreachable!("unexpected reply to a membership change: {reply:?}"),

@@ -46,7 +46,7 @@ pub fn build(
         let effect = "larger requests are rejected, because peer messages are limited to 64 MiB";
         warn_or_reject(settings, format!("--max-request-bytes exceeds {REQUEST_BYTES_MAX}"), effect, lines)?;
     }
-    let logging = logging::build(settings, lines)?;
+    let (logging, audit) = logging::build(settings, lines)?;
     let listen_peer = settings.urls("listen-peer-urls").to_vec();
     let auto_cluster = auto_cluster::build(settings, &open)?;
     let advertise_peer = advertised_peer_urls(settings, auto_cluster.as_ref(), lines);
@@ -97,6 +97,7 @@ pub fn build(
         store: store(settings, &memory)?,
         watch: watch(settings, &memory, lines),
         logging,
+        audit,
         warnings: warnings(settings),
         auth: tokens::build(settings, open, lines)?,
         features: features::build(settings, lines)?,

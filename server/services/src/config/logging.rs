@@ -4,6 +4,7 @@
 //! passed.
 
 use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 
 use detcd_common::log::{Format, Line, Output, Rotation, Severity};
@@ -11,6 +12,7 @@ use serde_json::Value;
 
 use super::validate::Invalid;
 use super::{Logging, Refused};
+use crate::audit::AuditConfig;
 use crate::flags::settings::Settings;
 
 /// Applies etcd's validation rules.
@@ -27,12 +29,13 @@ pub fn check(settings: &Settings) -> Result<(), Invalid> {
     if outputs.len() > 1 && outputs.iter().any(|output| output == "default") {
         return Err(Invalid::LogOutputs);
     }
+    let audit_files = files(settings, "audit-log-outputs");
     if settings.boolean("enable-log-rotation") {
-        let files = outputs
-            .iter()
-            .filter(|output| !matches!(output.as_str(), "default" | "stderr" | "stdout" | "systemd/journal"))
-            .count();
-        if files > 1 || (files == 0 && outputs.len() == 1) {
+        if files(settings, "log-outputs").iter().any(|file| audit_files.contains(file)) {
+            return Err(Invalid::SharedAuditFile);
+        }
+        let count = files(settings, "log-outputs").len();
+        if count > 1 || (count == 0 && outputs.len() == 1 && audit_files.is_empty()) {
             return Err(Invalid::LogRotation);
         }
         parse_rotation(settings.text("log-rotation-config-json"), &mut Vec::new())?;
@@ -47,11 +50,21 @@ pub fn check(settings: &Settings) -> Result<(), Invalid> {
     }
 }
 
-/// Builds the log level, format and outputs.
+fn files<'a>(settings: &'a Settings, flag: &str) -> Vec<&'a str> {
+    let outputs = settings.texts(flag).iter().map(String::as_str);
+    outputs.filter(|output| !matches!(*output, "default" | "stderr" | "stdout" | "systemd/journal")).collect()
+}
+
+/// The items of a list, without the spaces and the trailing comma that people type.
+fn items<'a>(settings: &'a Settings, flag: &str) -> impl Iterator<Item = &'a [u8]> {
+    settings.paths(flag).into_iter().map(|item| item.as_bytes().trim_ascii()).filter(|item| !item.is_empty())
+}
+
+/// Builds the settings of the server log and of the audit log.
 ///
 /// # Errors
 /// The level or the rotation config is invalid.
-pub fn build(settings: &Settings, lines: &mut Vec<Line>) -> Result<Logging, Refused> {
+pub fn build(settings: &Settings, lines: &mut Vec<Line>) -> Result<(Logging, AuditConfig), Refused> {
     let level = settings.text("log-level");
     let threshold = Severity::parse(level).ok_or_else(|| Invalid::LogLevel(level.to_owned()))?;
     let format = if settings.text("log-format") == "console" { Format::Console } else { Format::Json };
@@ -66,7 +79,11 @@ pub fn build(settings: &Settings, lines: &mut Vec<Line>) -> Result<Logging, Refu
         _ => Output::File { path: PathBuf::from(output), rotation },
     };
     let outputs = settings.paths("log-outputs").into_iter().map(output).collect();
-    Ok(Logging { threshold, format, outputs })
+    let audit = AuditConfig {
+        outputs: items(settings, "audit-log-outputs").map(OsStr::from_bytes).map(output).collect(),
+        excluded_prefixes: items(settings, "audit-log-exclude-prefixes").map(Vec::from).collect(),
+    };
+    Ok((Logging { threshold, format, outputs }, audit))
 }
 
 /// Parses `--log-rotation-config-json`. Keys are case-insensitive and optional.

@@ -35,6 +35,8 @@ pub enum Invalid {
     /// Rotation needs exactly one log file.
     #[error("--log-outputs requires a single file path when --log-rotate-config-json is defined")]
     LogRotation,
+    #[error("a rotated file cannot be in both --log-outputs and --audit-log-outputs; give the audit log its own file")]
+    SharedAuditFile,
     #[error("{kind} log rotation config: {cause}")]
     LogRotationConfig {
         /// The adjective for the error text: `invalid` or `improperly formatted`.

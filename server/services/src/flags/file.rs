@@ -143,7 +143,9 @@ fn set(index: usize, node: &Node, settings: &mut Settings) -> Result<(), FileErr
             (Kind::Text | Kind::Urls | Kind::Origins | Kind::Gates, _) => {
                 return set_text(index, &scalar.text, settings);
             }
-            (Kind::Texts | Kind::UniqueTexts, _) if !is_list(flag) => return set_text(index, &scalar.text, settings),
+            (Kind::Texts | Kind::UniqueTexts, _) if !is_list(flag) || flag.name.starts_with("audit-") => {
+                return set_text(index, &scalar.text, settings);
+            }
             _ => None,
         },
         Node::Sequence(items) if is_list(flag) => texts(items).map(Value::Texts),

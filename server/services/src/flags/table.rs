@@ -270,8 +270,10 @@ pub const FLAGS: &[Flag] = &[
     supported("log-outputs", UniqueTexts, "default", Logging, "comma-separated log destinations: stderr, stdout, systemd/journal or file paths; default means stderr and cannot be combined with others"),
     supported("log-level", Text, "info", Logging, "minimum level that is logged: debug, info, warn, error, panic or fatal"),
     supported("log-format", Text, "json", Logging, "format of log lines: json or console"),
-    supported("enable-log-rotation", Bool, "false", Logging, "rotate the log file when it reaches its size limit; requires a single file path in --log-outputs"),
+    supported("enable-log-rotation", Bool, "false", Logging, "rotate the log file when it reaches its size limit; requires a single file path in --log-outputs, or a file in --audit-log-outputs"),
     supported("log-rotation-config-json", Text, "{\"maxsize\": 100, \"maxage\": 0, \"maxbackups\": 0, \"localtime\": false, \"compress\": false}", Logging, "log rotation settings: maxsize is the file size limit in MiB (0 means 100); maxage (days) and maxbackups (count) limit the rotated files that are kept (0 is unlimited); compress gzips them; localtime has no effect"),
+    supported("audit-log-outputs", UniqueTexts, "", Logging, "comma-separated destinations for a JSON line per write and administrative change: stderr, stdout, systemd/journal or file paths; --enable-log-rotation applies"),
+    supported("audit-log-exclude-prefixes", UniqueTexts, "", Logging, "comma-separated key prefixes whose writes the audit log leaves out"),
     supported("auto-compaction-retention", Text, "0", Tuning, "history that auto-compaction retains: hours or a duration such as 30m in periodic mode, a number of revisions in revision mode; 0 disables auto-compaction"),
     supported("auto-compaction-mode", Text, "periodic", Tuning, "how --auto-compaction-retention is interpreted: periodic (by age) or revision (by revision count)"),
     no_effect("enable-pprof", Bool, "false", Tuning, "there is no Go runtime to profile, and /debug/pprof/ only reports that; use perf instead"),
@@ -350,7 +352,7 @@ mod tests {
     fn flag_names_and_file_keys_are_unique() {
         let mut names: Vec<&str> = FLAGS.iter().map(|flag| flag.name).collect();
         let mut keys: Vec<&str> = FLAGS.iter().filter_map(|flag| flag.yaml).collect();
-        assert_eq!((names.len(), keys.len()), (149, 127));
+        assert_eq!((names.len(), keys.len()), (151, 129));
         names.sort_unstable();
         keys.sort_unstable();
         assert!(names.windows(2).all(|pair| pair[0] != pair[1]));

@@ -24,6 +24,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::snapshot;
+use crate::audit::{Call, Outcome};
 use crate::auth::Authorizer;
 use crate::cluster::downgrade::Downgrades;
 use crate::cluster::membership::Members;
@@ -210,16 +211,16 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         }
         let maintenance = self.member.maintenance().clone();
         let guard = self.member.limits().stop_grpc_on_defrag.then(|| maintenance.report_not_serving());
+        let mut record = Authorizer::new(&self.member).audit(&admin, Call::new("Defragment", None)).await;
         // A separate task, so that defragmentation continues if the client cancels.
         let task = task::spawn(async move {
             let _guard = guard;
             maintenance.defragment(&admin).await
         });
-        match task::join(task).await {
-            Some(Ok(())) => respond(pb::DefragmentResponse { header: None }),
-            Some(Err(cause)) => Err(Status::unknown(cause)),
-            None => Err(Refused::Stopped.into()),
-        }
+        let result = task::join(task).await.ok_or(Refused::Stopped)?;
+        record.finish(result.as_ref().map_or_else(|cause| Outcome::Failed(cause), |()| Outcome::Succeeded));
+        result.map_err(Status::unknown)?;
+        respond(pb::DefragmentResponse { header: None })
     }
 
     type SnapshotStream = ReceiverStream<Result<pb::SnapshotResponse, Status>>;
@@ -227,6 +228,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
         let caller = self.member.check_metadata_allow_learner(&request)?;
         let admin = Authorizer::new(&self.member).require_admin(caller).await?;
+        Authorizer::new(&self.member).audit(&admin, Call::new("Snapshot", None)).await.finish(Outcome::Succeeded);
         let member = self.member.clone();
         let (chunks, stream) = mpsc::channel(SNAPSHOT_CHUNKS_MAX);
         task::spawn(async move {

@@ -1,6 +1,7 @@
 //! The sender of a request, and the types that prove that it was authorized.
 
 use std::any::type_name;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use detcd_core::reply::Rejected;
@@ -50,6 +51,10 @@ impl Caller {
     pub fn with_token<T>(token: Option<&[u8]>) -> Self {
         let principal = Principal::Client { token: token.map(parse_token), common_name: None };
         Self { principal, request_type: type_path::<T>(), sheddable: None, timeline: None }
+    }
+
+    pub(crate) fn address(&self) -> Option<SocketAddr> {
+        self.timeline.as_ref()?.client()
     }
 
     /// Records that the request has entered `phase`.

@@ -166,7 +166,7 @@ pub(crate) fn is_auth_error(reason: Rejected) -> bool {
 }
 
 /// The request's name as in etcd, such as `Put` or `AuthUserAdd`.
-fn method_name(path: &'static str) -> &'static str {
+pub(crate) fn method_name(path: &'static str) -> &'static str {
     let name = path.rsplit("::").next().unwrap_or(path);
     // For a stream, use the message type.
     let name = name.trim_end_matches('>');

@@ -1,0 +1,75 @@
+//! Tests of the audit log.
+
+use serde_json::{Value, json};
+
+use crate::member::{Member, eventually};
+
+/// Without the fields that differ between runs.
+fn lines(text: &str) -> Vec<Value> {
+    let parse = |line| {
+        let mut line: serde_json::Map<_, _> = serde_json::from_str(line).unwrap();
+        assert!(["level", "ts", "msg", "member", "client"].iter().all(|field| line.remove(*field).is_some()));
+        line.into()
+    };
+    text.lines().map(parse).collect()
+}
+
+#[test]
+fn writes_are_logged_with_their_executed_keys_and_without_values() {
+    let mut member = Member::stopped();
+    member.start("--audit-log-outputs audit --audit-log-exclude-prefixes 'other/, events/,'");
+    member.run(
+        r#"detcdctl put a SECRET; detcdctl get a; detcdctl put events/1 v; detcdctl del events/ --prefix
+        printf 'val("a") = "SECRET?"\n\nput yes SECRET\n\nput no SECRET\nput events/2 v\n\n' | detcdctl txn
+        printf 'ver("a") = "9"\n\nput events/2 v\n\n\n' | detcdctl txn
+        detcdctl del events/ --from-key; detcdctl alarm list; detcdctl compaction 2; detcdctl defrag"#,
+    );
+    member.stop();
+    let deleted = json!([{"op": "delete", "key": "events/", "range_end": "\0", "deleted": 2}]);
+    let put = |key| json!([{"op": "put", "key": key}]);
+    let expected = [
+        json!({"user": "", "op": "Put", "keys": put("a"), "revision": 2, "result": "ok"}),
+        json!({"user": "", "op": "Txn", "succeeded": false, "keys": put("no"), "revision": 5, "result": "ok"}),
+        json!({"user": "", "op": "DeleteRange", "keys": deleted, "revision": 6, "result": "ok"}),
+        json!({"user": "", "op": "Compaction", "compact_revision": 2, "revision": 6, "result": "ok"}),
+        json!({"user": "", "op": "Defragment", "result": "ok"}),
+    ];
+    assert_eq!(lines(&member.read("audit")), expected);
+}
+
+#[test]
+fn administration_denials_and_expiry_are_logged_with_their_user() {
+    let mut member = Member::stopped();
+    member.start("--audit-log-outputs logs/audit --enable-log-rotation");
+    member.run(
+        "detcdctl user add root:SECRET; detcdctl user grant-role root root; detcdctl auth enable
+        export ETCDCTL_USER=root:SECRET; detcdctl user add eve:SECRET; detcdctl member add m --learner --peer-urls unix://p:2
+        ! ETCDCTL_USER=eve:SECRET detcdctl put a b; ! ETCDCTL_USER=eve:SECRET detcdctl defrag; detcdctl lease grant 1",
+    );
+    eventually(|| member.read("logs/audit").contains("LeaseExpire"));
+    let text = member.read("logs/audit");
+    let summary = |line: &Value| ["user", "op", "result"].map(|field| line[field].as_str().unwrap()).join(" ");
+    let expected = " AuthUserAdd ok, AuthUserGrantRole ok, AuthEnable ok,root AuthUserAdd ok,root MemberAddLearner ok,\
+        eve Put failed,eve Defragment failed,root LeaseGrant ok, LeaseExpire ok";
+    assert_eq!(Vec::from_iter(lines(&text).iter().map(summary)).join(","), expected);
+    assert!(!["SECRET", "JDJ", "$2"].iter().any(|secret| text.contains(secret)), "{text}");
+}
+
+#[test]
+fn output_without_a_reader_stalls_neither_the_member_nor_other_outputs() {
+    let mut member = Member::stopped();
+    member.run("mkfifo pipe");
+    member.start("--audit-log-outputs pipe,second");
+    member.run("detcdctl put a b");
+    eventually(|| member.read("second").ends_with('\n'));
+    assert_eq!(member.run("head -n 1 pipe"), member.read("second"));
+    member.assert_fails("detcd --audit-log-outputs missing/audit", 1, "create the directory");
+}
+
+#[test]
+fn write_whose_caller_has_left_is_logged_as_unknown() {
+    let mut member = Member::stopped();
+    member.start("--audit-log-outputs audit --strict-reconfig-check=false");
+    member.run("detcdctl member add m --peer-urls unix://p:2; ! ETCDCTL_COMMAND_TIMEOUT=2s detcdctl put a b");
+    eventually(|| member.read("audit").contains(r#""keys":[{"op":"put","key":"a"}],"result":"unknown""#));
+}
