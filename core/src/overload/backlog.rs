@@ -20,8 +20,15 @@ const DRAINS_MIN: u8 = 4;
 /// Renewals on the same connection wait for as long.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
+/// If the next turn to read comes later, the CPU is starved.
+const ROUND_MAX: Duration = Duration::from_millis(40);
+const STARVED_HOLD: Duration = Duration::from_secs(1);
+
 #[derive(Debug, Default)]
 pub struct Backlog {
+    /// The end of the last turn, if input was left.
+    paused_at: Option<Duration>,
+    starved_until: Option<Duration>,
     requests: u64,
     /// The time of each unacknowledged ping, and the requests that had been read by then.
     pings: VecDeque<(Duration, u64)>,
@@ -75,6 +82,19 @@ impl Backlog {
             self.pings.push_back((now, self.requests));
         }
         is_due
+    }
+
+    /// The connection's turn ends. Returns whether its next one must be short: each step of a proposal waits for a
+    /// round of all connections' turns.
+    pub fn on_turn_ended(&mut self, has_input: bool, now: impl FnOnce() -> Duration) -> bool {
+        if has_input || self.paused_at.is_some() {
+            let now = now();
+            let is_late = self.paused_at.is_some_and(|at| at + ROUND_MAX < now);
+            self.starved_until =
+                if is_late { Some(now + STARVED_HOLD) } else { self.starved_until.filter(|until| now < *until) };
+            self.paused_at = has_input.then_some(now);
+        }
+        self.starved_until.is_some()
     }
 
     /// All input that has arrived since the previous call is read.

@@ -362,3 +362,12 @@ fn late_acknowledgement_of_a_paused_client_sheds_nothing() {
         assert_eq!(backlog.unread(|| ms(9_000)).unwrap().is_too_late(ms(2_000), false), expected);
     }
 }
+
+#[test]
+fn turns_are_short_for_a_second_after_a_late_one() {
+    let mut backlog = Backlog::default();
+    let turns =
+        [(0, true), (5, false), (500, true), (600, true), (601, false), (1_500, true), (1_501, false), (1_700, true)];
+    let are_short = turns.map(|(now, has_input)| backlog.on_turn_ended(has_input, || ms(now)));
+    assert_eq!(are_short, [false, false, false, true, true, true, true, false]);
+}

@@ -23,8 +23,9 @@ use tokio::io::unix::AsyncFd;
 
 use super::worker_threads::{Activity, is_worker};
 
-/// Maximum number of consecutive polls before yielding to other tasks.
-const POLLS_MAX: usize = 4;
+/// Maximum number of consecutive polls before yielding to other tasks. A peer stream needs one for each chunk, and must
+/// keep up with the leader even if each turn waits for many busy client connections.
+const POLLS_MAX: usize = 64;
 
 /// An eventfd through which outside threads wake a task while all workers are parked.
 pub(crate) struct EventFdWaker {

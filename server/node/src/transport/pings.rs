@@ -100,6 +100,10 @@ impl PingEnforcer {
         (0 < self.last_stream && self.backlog.on_busy(self.opened.elapsed())).then_some(BACKLOG_PING)
     }
 
+    pub(super) fn on_turn_ended(&mut self, has_input: bool) -> bool {
+        self.backlog.on_turn_ended(has_input, || self.opened.elapsed())
+    }
+
     pub(super) fn unread(&self) -> Option<Unread> {
         self.backlog.unread(|| self.opened.elapsed())
     }
