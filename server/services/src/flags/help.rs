@@ -10,6 +10,8 @@ use detcd_common::program::VERSION;
 
 use super::table::{FLAGS, Flag, Support};
 
+const COLUMNS: usize = 80;
+
 /// The help text with all flags, for stdout.
 #[must_use]
 pub fn help() -> String {
@@ -20,9 +22,24 @@ pub fn help() -> String {
         .override_usage("detcd [flags]")
         .disable_help_flag(true)
         .disable_version_flag(true)
-        .term_width(120)
+        .next_line_help(true)
         .args(listed.map(argument));
-    command.render_help().to_string()
+    command.render_help().to_string().lines().map(wrap).collect()
+}
+
+/// Breaks a line between words, and keeps its indentation. clap's `wrap_help` would also change the tools' help.
+fn wrap(line: &str) -> String {
+    let indent = &line[..line.len() - line.trim_start().len()];
+    let (mut text, mut rest) = (String::new(), line.trim());
+    while COLUMNS < indent.len() + rest.len() {
+        let mut spaces = rest.rmatch_indices(' ').map(|(at, _)| at);
+        let Some(at) = spaces.find(|at| indent.len() + at <= COLUMNS && !rest[..*at].ends_with("[default:")) else {
+            break;
+        };
+        text.extend([indent, &rest[..at], "\n"]);
+        rest = &rest[at + 1..];
+    }
+    text + indent + rest + "\n"
 }
 
 /// The short usage text, for stderr after a flag error.
@@ -40,7 +57,8 @@ pub fn usage() -> &'static str {
     Show the flags.
 
   detcd --config-file
-    Path to the configuration file. If one is given, other flags and environment variables are ignored.
+    Path to the configuration file. If one is given, other flags and
+    environment variables are ignored.
 
   detcd gateway start
     Forward TCP connections to a cluster.
@@ -90,6 +108,7 @@ mod tests {
             assert_eq!(help.matches(&option).count(), 1, "{option}");
         }
         assert!(help.contains("--grpc-keepalive-timeout <duration>") && help.contains("--listen-peer-urls <urls>"));
+        assert_eq!(help.lines().chain(usage().lines()).find(|line| COLUMNS < line.len()), None);
         assert!(!help.contains("--cluster-active-size"));
         assert!(help.contains("[default: http://localhost:2379]"));
     }
