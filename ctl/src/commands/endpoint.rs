@@ -8,7 +8,7 @@ use detcd_proto::etcdserverpb as pb;
 use futures_util::future::join_all;
 
 use super::findings::{MemberState, backup_summary, findings};
-use super::{Context, consistency};
+use super::{Context, consistency, labelled_status};
 use crate::client::Client;
 use crate::client::endpoint::Endpoint;
 use crate::client::rpc::Rpc;
@@ -86,10 +86,17 @@ impl Endpoints {
             }
             EndpointCommand::Status { explain } => {
                 let (responses, failure) = query_all(context, &endpoints, "status", pb::StatusRequest {}).await?;
-                print_status(printer, &responses)?;
+                let is_labelled = printer.is_terminal && printer.format == Format::Simple;
+                if !is_labelled {
+                    print_status(printer, &responses)?;
+                }
                 if explains {
                     let observing = responses.iter().map(|(client, status)| MemberState::new(client, status.clone()));
                     let members = join_all(observing).await;
+                    if is_labelled {
+                        let listed = labelled_status::list_members(&responses).await;
+                        printer.output().line(labelled_status::render(&endpoints, &members, &listed)).print()?;
+                    }
                     backup_summary(&members).into_iter().for_each(eprint_line);
                     let mut problems = findings(&members);
                     // Hashing reads every row, so it is done only on request.
@@ -209,40 +216,8 @@ fn print_health(printer: Printer, results: &[Health]) -> Outcome {
 
 fn print_status(printer: Printer, responses: &[(Client, pb::StatusResponse)]) -> Outcome {
     let rows: Vec<_> = responses.iter().map(|(client, status)| status_row(client.name(), status)).collect();
-    let mut output = printer.output();
-    if printer.is_terminal {
-        let blocks = responses.iter().map(|(client, status)| labelled_status(client.name(), status));
-        output = output.simple(|lines| blocks.for_each(|block| lines.line(block)));
-    }
-    let output = output.rows(&STATUS_HEADER, &rows).json(|| json_list("Status", responses));
+    let output = printer.output().rows(&STATUS_HEADER, &rows).json(|| json_list("Status", responses));
     output.fields(|out| responses.iter().for_each(|(client, status)| status_fields(out, client.name(), status))).print()
-}
-
-/// The status for a terminal. etcd's single line has 16 unlabelled fields.
-fn labelled_status(endpoint: &str, status: &pb::StatusResponse) -> String {
-    let id = status.header.unwrap_or_default().member_id;
-    let role = match status.leader {
-        _ if status.is_learner => "learner",
-        0 => "no leader",
-        leader if leader == id => "leader",
-        _ => "follower",
-    };
-    let [size, in_use, quota] =
-        [status.db_size, status.db_size_in_use, status.db_size_quota].map(|bytes| text::size(bytes.cast_unsigned()));
-    let mut lines = vec![
-        format!("{endpoint}: {role}"),
-        format!("  member     {id:x}"),
-        format!("  version    {} (storage {})", status.version, status.storage_version),
-        format!("  db size    {size}, {in_use} in use, quota {quota}"),
-        format!(
-            "  raft       term {}, index {}, applied {}",
-            status.raft_term, status.raft_index, status.raft_applied_index
-        ),
-    ];
-    let downgrade = status.downgrade_info.iter().filter(|downgrade| downgrade.enabled);
-    lines.extend(downgrade.map(|downgrade| format!("  downgrade  to {}", downgrade.target_version)));
-    lines.extend(status.errors.iter().map(|error| format!("  error      {}", error.trim())));
-    lines.join("\n")
 }
 
 fn status_row(endpoint: &str, status: &pb::StatusResponse) -> Vec<String> {
@@ -306,24 +281,4 @@ fn print_hashes(printer: Printer, responses: &[(Client, pb::HashKvResponse)]) ->
             }
         })
         .print()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn terminal_status_is_labelled_and_fits_80_columns() {
-        let errors = vec!["memberID:18446744073709551615 alarm:NOSPACE ".to_owned()];
-        let status = pb::StatusResponse {
-            raft_term: 9,
-            raft_index: 1 << 40,
-            raft_applied_index: 1 << 40,
-            errors,
-            ..Default::default()
-        };
-        let text = labelled_status("https://10.0.0.1:2379", &status);
-        assert!(text.starts_with("https://10.0.0.1:2379: no leader\n") && text.ends_with("alarm:NOSPACE"), "{text}");
-        assert!(text.contains("  raft       term 9,") && text.lines().all(|line| line.len() <= 80), "{text}");
-    }
 }

@@ -9,7 +9,6 @@ use detcd_proto::etcdserverpb as pb;
 use crate::client::Client;
 use crate::client::metrics::Metrics;
 use crate::failure::Outcome;
-use crate::text;
 use crate::times::format_millis;
 
 /// The lag, in entries, that is normal between members of a busy cluster.
@@ -172,7 +171,7 @@ fn check_raft(status: &pb::StatusResponse, committed: u64) -> Option<String> {
 
 fn check_space(status: &pb::StatusResponse) -> Option<String> {
     let free = status.db_size - status.db_size_in_use;
-    let size = |bytes: i64| text::size(bytes.unsigned_abs());
+    let size = |bytes: i64| detcd_common::size::format(bytes.unsigned_abs());
     let percent = (status.db_size * 100).checked_div(status.db_size_quota).unwrap_or_default();
     if QUOTA_PERCENT_MAX <= percent {
         let quota = size(status.db_size_quota);

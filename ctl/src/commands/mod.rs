@@ -26,6 +26,7 @@ mod globals;
 mod input;
 mod key_range;
 mod keyboard;
+mod labelled_status;
 mod lease;
 mod lock;
 mod make_mirror;

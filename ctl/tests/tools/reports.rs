@@ -79,7 +79,7 @@ fn status_reports_nearly_full_quota_only_with_explain() {
     let mut member = Member::stopped();
     member.start("--data-dir d --quota-backend-bytes 1200000");
     member.run("head -c 1000000 /dev/urandom | detcdctl put a");
-    eventually(|| member.run("detcdctl endpoint status --explain 2>&1").contains("of its quota of 1.2 MB"));
+    eventually(|| member.run("detcdctl endpoint status --explain 2>&1").contains("of its quota of 1.1 MiB"));
     assert_eq!(member.run("detcdctl endpoint status 2>&1").lines().count(), 1);
 }
 

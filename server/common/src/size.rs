@@ -1,4 +1,4 @@
-//! Parses human-readable sizes and counts: `4096`, `10_000`, `500mb`, `1.5 GiB`, `256Mi`.
+//! Parses and formats human-readable sizes and counts: `4096`, `10_000`, `500mb`, `1.5 GiB`, `256Mi`.
 
 /// Parses an integer, or a number with a decimal (k, M, G, T) or binary (Ki, Mi, Gi, Ti) unit. Case-insensitive.
 #[must_use]
@@ -20,4 +20,14 @@ pub fn parse(text: &str) -> Option<u64> {
     let (_, power) = ["k", "m", "g", "t"].into_iter().zip(1..).find(|(name, _)| *name == letter)?;
     let amount = (digits.parse::<f64>().ok()? * base.powi(power)).round();
     (amount < u64::MAX as f64).then_some(amount as u64)
+}
+
+/// Formats bytes with a binary unit, as quotas and memory limits are usually given.
+#[must_use]
+pub fn format(bytes: u64) -> String {
+    let (unit, shift) = if bytes < 1 << 30 { ("MiB", 20) } else { ("GiB", 30) };
+    match bytes {
+        ..0x1_0000 => format!("{} KiB", bytes.div_ceil(1 << 10)),
+        _ => format!("{:.1} {unit}", bytes as f64 / f64::from(1 << shift)),
+    }
 }

@@ -9,6 +9,7 @@ use axum::extract::State;
 use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY};
 use axum::response::{Html, IntoResponse};
 use detcd_common::program::VERSION;
+use detcd_common::size;
 use detcd_core::backup::status::{BackupStatus, LAG_WARNING_MILLIS, Problem};
 use detcd_core::ids::MemberId;
 use detcd_core::membership::Member;
@@ -123,13 +124,12 @@ fn log_row<B: Backend>(member: &ServerContext<B>) -> [String; 3] {
 
 fn store_row<B: Backend>(member: &ServerContext<B>) -> [String; 5] {
     let store = member.store();
-    let mebibytes = |bytes: u64| format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20));
-    let quota = u64::try_from(member.limits().quota_bytes).map_or_else(|_| "none".to_owned(), mebibytes);
+    let quota = u64::try_from(member.limits().quota_bytes).map_or_else(|_| "none".to_owned(), size::format);
     [
         store.live_keys().to_string(),
         store.current().to_string(),
-        mebibytes(store.size().allocated),
-        mebibytes(store.size().in_use),
+        size::format(store.size().allocated),
+        size::format(store.size().in_use),
         quota,
     ]
 }
