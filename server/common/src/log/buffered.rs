@@ -54,7 +54,8 @@ impl BufferedLog {
     /// An output cannot be opened, or its thread cannot be spawned.
     pub fn open(outputs: &[Output]) -> Result<Self, OpenError> {
         let mut log = Self::default();
-        for output in outputs.iter().cloned() {
+        for output in outputs {
+            let output = output.clone();
             // A FIFO without a reader must not prevent a start, and neither must a full disk.
             let is_fifo = matches!(&output, Output::File { path, .. } if path.metadata().is_ok_and(|file| file.file_type().is_fifo()));
             let writer = match (!is_fifo).then(|| open_one(&output)).transpose() {
