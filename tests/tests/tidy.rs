@@ -193,7 +193,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("server/embed", &["common", "core", "io", "member", "node", "proto", "services"]),
     ("server", &["common", "embed", "io", "member", "node", "proxy", "services"]),
     ("sim", &["backup", "core", "io", "member", "proto", "proxy", "services"]),
-    ("ctl", &["backup", "common", "core", "io", "proto"]),
+    ("ctl", &["backup", "common", "core", "io", "proto", "services"]),
     ("bench", &["proto"]),
 ];
 

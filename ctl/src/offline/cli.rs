@@ -9,7 +9,7 @@ use detcd_io::boot::inspect::MemberPaths;
 
 use super::restore::arguments::RestoreArguments;
 use super::source::Source;
-use super::{backup, block_on, defrag, export, hashkv, history, migrate, status, survivors, top, verify};
+use super::{backup, block_on, defrag, export, hashkv, history, migrate, preflight, status, survivors, top, verify};
 use crate::command_line::{CommonCommand, duration, lenient, move_flags_last, parse_failure};
 use crate::data_dir::member_paths;
 use crate::failure::{self, Exit, Outcome};
@@ -40,6 +40,7 @@ enum Command {
     /// Lists, restores, verifies or exports a continuous backup.
     #[command(subcommand)]
     Backup(backup::Backup),
+    Preflight(preflight::Preflight),
     Top(top::Top),
     History(history::History),
     Hashkv(hashkv::HashKv),
@@ -108,6 +109,7 @@ fn run() -> Outcome {
         Command::Snapshot(Snapshot::Restore(restore)) | Command::Restore(restore) => restore.run(timeout),
         Command::Snapshot(Snapshot::Status { file }) => status::run(&Source::open(&file, timeout)?, printer),
         Command::Backup(backup) => backup.run(printer),
+        Command::Preflight(preflight) => preflight.run(timeout, printer),
         Command::Top(top) => top.run(timeout, printer),
         Command::History(history) => history.run(timeout, printer),
         Command::Hashkv(hashkv) => hashkv.run(timeout, printer),

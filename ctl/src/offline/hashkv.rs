@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use detcd_common::status;
 use detcd_io::fault::Fault;
+use detcd_io::store::Store;
 use detcd_io::store::hash::{HashKeys, HashProgress, KeysHash};
 use detcd_io::store::lmdb::Lmdb;
 
@@ -32,10 +33,10 @@ impl HashKv {
         let source = Source::open(&self.file, timeout)?;
         checksum::warn_if_corrupt(&source.path);
         let KeysHash { hash, revision, compacted, .. } = match &source.format {
-            Format::Lmdb(store) => self.hash(store.clone())?,
+            Format::Lmdb(store) => hash(&load_store(store.clone())?, self.rev)?,
             Format::Bbolt(_) | Format::Archive(_) => {
                 let scratch = tempfile::tempdir().map_err(Fault::disk("make a copy in", &std::env::temp_dir()))?;
-                self.hash(lmdb_copy::copy(&source, &scratch.path().join("lmdb"))?)?
+                hash(&load_store(lmdb_copy::copy(&source, &scratch.path().join("lmdb"))?)?, self.rev)?
             }
         };
         printer
@@ -58,19 +59,18 @@ impl HashKv {
             })
             .print()
     }
+}
 
-    fn hash(&self, backend: Lmdb) -> Outcome<KeysHash> {
-        let store = load_store(backend)?;
-        let mut hasher = HashKeys::new(&store, self.rev).map_err(|reason| {
-            let failure = Exit::ERROR.with_message(status::rejected(reason).1.trim_start_matches("etcdserver: "));
-            failure.hint(format!("the store has revisions {} to {}", store.compacted().max(1), store.current()))
-        })?;
-        loop {
-            match hasher.advance(1 << 16)? {
-                HashProgress::More => {}
-                HashProgress::Done(hash) => return Ok(hash),
-                HashProgress::Compacted => unreachable!("an offline store is never compacted concurrently"),
-            }
+pub(super) fn hash(store: &Store<Lmdb>, revision: i64) -> Outcome<KeysHash> {
+    let mut hasher = HashKeys::new(store, revision).map_err(|reason| {
+        let failure = Exit::ERROR.with_message(status::rejected(reason).1.trim_start_matches("etcdserver: "));
+        failure.hint(format!("the store has revisions {} to {}", store.compacted().max(1), store.current()))
+    })?;
+    loop {
+        match hasher.advance(1 << 16)? {
+            HashProgress::More => {}
+            HashProgress::Done(hash) => return Ok(hash),
+            HashProgress::Compacted => unreachable!("an offline store is never compacted concurrently"),
         }
     }
 }

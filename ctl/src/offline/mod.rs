@@ -23,6 +23,7 @@ mod history;
 mod inspection;
 mod lmdb_copy;
 mod migrate;
+mod preflight;
 mod restore;
 mod salvage;
 mod source;

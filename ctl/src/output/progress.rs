@@ -34,6 +34,13 @@ impl Progress {
         );
     }
 
+    pub(crate) fn bar(&mut self, done: u64, total: u64) {
+        self.show(|| {
+            let percent = (done as f64 / total.max(1) as f64 * 100.0).min(100.0) as usize;
+            format!("[{:25}] {percent} %", "#".repeat(percent / 4))
+        });
+    }
+
     /// Shows the elapsed seconds while awaiting work that reports no progress of its own.
     pub(crate) async fn during<T>(mut self, work: impl Future<Output = T>) -> T {
         let started = Instant::now();

@@ -15,6 +15,7 @@ mod http_proxy;
 mod member;
 mod paths;
 mod point_in_time;
+mod preflight;
 mod quota;
 mod reports;
 mod restore;

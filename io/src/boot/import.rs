@@ -9,6 +9,7 @@
 //! rename.
 
 mod preflight;
+pub mod rehearsal;
 pub mod rollback;
 mod source;
 #[cfg(test)]
@@ -123,7 +124,7 @@ where
     disk.create_dir_all(&staged).await.map_err(Fault::disk("create", &staged))?;
     sync(disk, &config.paths.member()).await?;
     let backend = open(staged.clone()).await?;
-    let source_digest = copy(disk, source, &backend, &staged, drop).await?;
+    let source_digest = copy(disk, source, &backend, &staged, |_, _| ()).await?;
     let staged_digest = digest_of(&backend)?;
     if staged_digest != source_digest {
         let cause = format!("the imported rows differ from the source: {staged_digest:?} instead of {source_digest:?}");
@@ -140,13 +141,13 @@ where
     Ok(ImportStats { digest: source_digest, keys: store.live_keys(), revision: current, applied })
 }
 
-/// Copies all rows in bounded transactions. `on_buffered` receives the size of the rows buffered for the current one.
+/// Copies all rows in bounded transactions. `on_row` gets the bytes in the current one, and in all so far.
 async fn copy<D: Disk, B: Backend>(
     disk: &D,
     source: &Source<D::File>,
     backend: &B,
     staged: &Path,
-    mut on_buffered: impl FnMut(usize),
+    mut on_row: impl FnMut(usize, u64),
 ) -> Result<Digest, Fault> {
     let mut digest = DigestBuilder::new();
     let mut chunk = Vec::new();
@@ -156,7 +157,7 @@ async fn copy<D: Disk, B: Backend>(
         while let Some((key, value)) = rows.next().await? {
             digest.add(bucket, &key, &value);
             bytes += key.len() + value.len();
-            on_buffered(bytes);
+            on_row(bytes, digest.bytes);
             chunk.push(RawRow { bucket, key, value: Some(value) });
             if chunk.len() == CHUNK_ROWS_MAX || bytes >= process::transaction_bytes_max(process::usage()) {
                 load(backend, &chunk, staged).await?;
@@ -207,7 +208,7 @@ pub(crate) async fn receive<D: Disk, B: Backend>(
     if let Some(cause) = source.applied().snapshot_mismatch(snapshot.mark) {
         return Err(source.invalid(cause));
     }
-    let source_digest = copy(disk, &source, store, path, move |bytes| charge.set(bytes)).await?;
+    let source_digest = copy(disk, &source, store, path, move |bytes, _| charge.set(bytes)).await?;
     if digest_of(store)? != source_digest {
         return Err(source.invalid("the copied rows differ from the source".to_owned()));
     }

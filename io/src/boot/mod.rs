@@ -38,4 +38,4 @@ pub mod survivor;
 pub mod url;
 pub mod volume;
 
-pub use self::import::{lock_wal, rollback};
+pub use self::import::{lock_wal, rehearsal, rollback};

@@ -42,7 +42,7 @@ pub(super) fn roll_forward(
     Ok(Source::from_store(&backup.path, store.backend().clone()))
 }
 
-fn read_wal_after(store: &Store<Lmdb>, wal_dir: &Path) -> Result<Recovered, ToolError> {
+pub(in crate::offline) fn read_wal_after(store: &Store<Lmdb>, wal_dir: &Path) -> Result<Recovered, ToolError> {
     let disk = RealDisk::default();
     let applied = store.applied();
     let end = LogPosition::new(applied.index, applied.term);

@@ -10,7 +10,7 @@
 //! - `rewrite`: rewrites the rows for the new cluster.
 
 pub(super) mod arguments;
-mod forward;
+pub(super) mod forward;
 mod rewrite;
 
 use std::fs::{File, TryLockError};

@@ -12,7 +12,7 @@ use super::source::Source;
 use crate::boot::execute::{BootConfig, BootError, check_applied};
 use crate::boot::force_new_cluster;
 use crate::boot::inspect::MemberPaths;
-use crate::boot::options::Recovery;
+use crate::boot::options::{Recovery, StartOptions};
 use crate::boot::refusal::StartRefusal;
 use crate::codec::entry::{EntryDecodeError, decode, decode_conf_change};
 use crate::disk::{Disk, exists};
@@ -40,7 +40,16 @@ pub(super) async fn newest_snapshot<D: Disk>(disk: &D, paths: &MemberPaths) -> R
 
 /// Checks a database against its member's WAL.
 pub(super) async fn check<D: Disk>(disk: &D, config: &BootConfig, source: &Source<D::File>) -> Result<(), BootError> {
-    let BootConfig { paths, options, .. } = config;
+    check_with(disk, &config.paths, Some(&config.options), source).await
+}
+
+/// Without `options`, it assumes a normal start.
+pub(super) async fn check_with<D: Disk>(
+    disk: &D,
+    paths: &MemberPaths,
+    options: Option<&StartOptions>,
+    source: &Source<D::File>,
+) -> Result<(), BootError> {
     let applied = source.applied();
     if applied.term == Term(0) && applied.index != Index::ZERO {
         return Err(unsupported("a database without a term, as etcd wrote it before 3.5,").into());
@@ -53,7 +62,7 @@ pub(super) async fn check<D: Disk>(disk: &D, config: &BootConfig, source: &Sourc
         return Err(StartRefusal::Removed.into());
     }
     let mut membership = source.membership().await?;
-    membership.set_learners_max(options.learners_max);
+    membership.set_learners_max(options.map_or(usize::MAX, |options| options.learners_max));
     let before = membership.clone();
     let mut is_member = before.get(local_id).is_some();
     let mut checked = applied.index;
@@ -73,7 +82,7 @@ pub(super) async fn check<D: Disk>(disk: &D, config: &BootConfig, source: &Sourc
             .invalid(format!("the WAL belongs to member {local_id}, which is not in the database"))
             .into());
     }
-    if options.recovery == Recovery::ForceNewCluster {
+    if options.is_some_and(|options| options.recovery == Recovery::ForceNewCluster) {
         force_new_cluster::check_log_reaches_applied(last, applied.index).map_err(|cause| source.invalid(cause))?;
         let known_commit = recovered.hard_state.commit.max(applied.index);
         let (_, after) = force_new_cluster::select_kept_changes(

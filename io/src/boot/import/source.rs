@@ -56,7 +56,7 @@ pub(super) struct Digest {
 /// Computes a [`Digest`] incrementally.
 pub(super) struct DigestBuilder {
     rows: u64,
-    bytes: u64,
+    pub(super) bytes: u64,
     crc: Crc32c,
 }
 

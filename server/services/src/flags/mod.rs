@@ -18,4 +18,4 @@ pub mod table;
 pub mod value;
 mod yaml;
 
-pub(crate) use yaml::decode as decode_text;
+pub use yaml::{decode as decode_text, parse_untyped as parse_yaml};

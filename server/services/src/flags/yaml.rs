@@ -96,8 +96,27 @@ pub(super) fn read(bytes: &[u8]) -> Result<Option<Node>, String> {
     }
 }
 
+/// Parses the first document, with every scalar as a string.
+///
+/// # Errors
+/// Invalid encoding or invalid YAML, with the line number.
+pub fn parse_untyped(bytes: &[u8]) -> Result<serde_json::Value, String> {
+    fn convert(node: Node) -> serde_json::Value {
+        match node {
+            Node::Scalar(scalar) if scalar.resolve() == Resolved::Null => serde_json::Value::Null,
+            Node::Scalar(scalar) => scalar.text.into(),
+            Node::Sequence(items) => items.into_iter().map(convert).collect(),
+            Node::Mapping(entries) => entries.into_iter().map(|(key, node)| (key, convert(node))).collect(),
+        }
+    }
+    Ok(read(bytes)?.map(convert).unwrap_or_default())
+}
+
 /// Decodes a file. Windows editors save UTF-16 or UTF-8 with a byte order mark, which identifies the encoding.
-pub(crate) fn decode(bytes: &[u8]) -> Result<String, String> {
+///
+/// # Errors
+/// The bytes are not text.
+pub fn decode(bytes: &[u8]) -> Result<String, String> {
     let text = match bytes {
         [0xFF, 0xFE, rest @ ..] => decode_utf16(rest, u16::from_le_bytes)?,
         [0xFE, 0xFF, rest @ ..] => decode_utf16(rest, u16::from_be_bytes)?,

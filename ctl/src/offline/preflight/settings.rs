@@ -1,0 +1,152 @@
+//! Reads the settings as a member would, but continues after a refused flag or variable, to report all of them.
+
+use std::cell::Cell;
+
+use detcd_common::go_syntax::parse_bool;
+use detcd_common::log::{Line, Severity};
+use detcd_services::config::{self, Config, Refused, Request};
+use detcd_services::flags::command_line::{self, FlagError};
+use detcd_services::flags::environment::EnvironmentError;
+use detcd_services::flags::settings::Settings;
+use detcd_services::flags::table::{FLAGS, Kind, position};
+
+use super::launch::Launch;
+use super::report::{Finding, Level, Report};
+
+/// The `--experimental-` flags that became feature gates. The others lost that prefix.
+const GATES: [(&str, &str); 6] = [
+    ("compact-hash-check-enabled", "CompactHashCheck"),
+    ("enable-lease-checkpoint", "LeaseCheckpoint"),
+    ("enable-lease-checkpoint-persist", "LeaseCheckpointPersist"),
+    ("initial-corrupt-check", "InitialCorruptCheck"),
+    ("stop-grpc-service-on-defrag", "StopGRPCServiceOnDefrag"),
+    ("txn-mode-write-with-shared-buffer", "TxnModeWriteWithSharedBuffer"),
+];
+/// Supported settings with another effect than in etcd, by a part of `name=value`.
+const DIFFERENCES: [(&str, &str); 7] = [
+    ("quota-backend-bytes=", "--quota-backend-bytes limits the compressed store; a rollback to etcd may need more"),
+    ("snapshot-count=", "--snapshot-count: large writes can trigger a snapshot sooner"),
+    ("snapshot-catchup-entries=", "--snapshot-catchup-entries: entries beyond the memory budget are read from the WAL"),
+    (
+        "heartbeat-interval=",
+        "--heartbeat-interval: an idle leader sends fewer heartbeats, but five per election timeout",
+    ),
+    ("cors=http", "--cors: requests from other origins are rejected, whereas etcd executes them"),
+    ("memory-mlock=true", "--memory-mlock locks all touched pages, and needs an unlimited memlock limit"),
+    ("LeaseCheckpoint", "the LeaseCheckpoint gates have no effect: remaining TTLs are always checkpointed"),
+];
+const GO_VARIABLES: [&str; 5] = ["GOMAXPROCS", "GOGC", "GOMEMLIMIT", "GODEBUG", "GOTRACEBACK"];
+
+pub(super) fn check(launch: &Launch, report: &mut Report) -> Result<Config, Finding> {
+    let (args, mut variables) = (accepted_args(&launch.args, report), launch.variables.clone());
+    for file in &launch.absent_files {
+        let hint = "if the member's machine has it, run this there, or copy it below --root";
+        report.add(Level::Warning.finding(format!("the optional file {} does not exist", file.display())).hint(hint));
+    }
+    let unreadable = Cell::new(None);
+    let outcome = loop {
+        let outcome = config::read(&args, &Vec::from_iter(variables.clone()), |path| {
+            // This machine's memory says nothing about the member's.
+            let file = if path.starts_with("/proc") { Ok(Vec::new()) } else { launch.read(path) };
+            file.map_err(|finding| unreadable.set(Some(finding))).map_err(|()| std::io::ErrorKind::NotFound.into())
+        });
+        let Err(Refused::Environment(error)) = &outcome.result else { break outcome };
+        let (EnvironmentError::Shadowed { variable } | EnvironmentError::Value { variable, .. }) = error;
+        report.add(Level::Blocker.finding(format!("{variable}: {error}")));
+        variables.remove(variable);
+    };
+    for line in outcome.lines.iter().filter(|line| Severity::Warn <= line.severity) {
+        report.add(from_warning(line, launch));
+    }
+    let config = match outcome.result {
+        Ok(Request::Start(config)) => *config,
+        Ok(Request::Help | Request::Version) => return Err(Level::Error.finding("this command line starts no member")),
+        Err(error) => {
+            return Err(unreadable.take().unwrap_or_else(|| {
+                Level::Blocker.finding(error).hint("this hides any further problem with the settings")
+            }));
+        }
+    };
+    for (_, note) in
+        DIFFERENCES.iter().filter(|(part, _)| outcome.settings.iter().any(|setting| setting.contains(part)))
+    {
+        report.add(Level::Note.finding(note));
+    }
+    let legacy = FLAGS.iter().filter(|flag| flag.kind == Kind::Ignored);
+    for flag in
+        legacy.filter(|flag| outcome.settings.iter().any(|setting| setting.split('=').next() == Some(flag.name)))
+    {
+        report.add(Level::Note.finding(format!("--{} has no effect, as in etcd", flag.name)));
+    }
+    for name in GO_VARIABLES.into_iter().filter(|name| variables.contains_key(*name)) {
+        report.add(Level::Note.finding(format!("{name} has no effect, because detcd is not a Go program")));
+    }
+    report.add(Level::Ok.finding(format!("accepted settings in this {}: {}", launch.kind, outcome.settings.len())));
+    Ok(config)
+}
+
+fn accepted_args(args: &[String], report: &mut Report) -> Vec<String> {
+    let (mut accepted, mut rest) = (Vec::new(), args);
+    while let Some(arg) = rest.first() {
+        let takes_next = arg.starts_with('-')
+            && !arg.contains('=')
+            && rest.get(1).is_some_and(|next| {
+                position(arg.trim_start_matches('-'))
+                    .map_or_else(|| !next.starts_with('-'), |flag| !FLAGS[flag].is_boolean())
+            });
+        let flag = rest.split_off(..1 + usize::from(takes_next)).expect("checked above");
+        match command_line::read(flag, &mut Settings::default()) {
+            Ok(_) => accepted.extend_from_slice(flag),
+            Err(FlagError::NotDefined(name)) => {
+                let value = arg.split_once('=').map(|(_, value)| value).or_else(|| flag.get(1).map(String::as_str));
+                let hint = replacement(&name, Some(value.unwrap_or("true")), |name| format!("--{name}="));
+                let message = format!("--{name} is not a flag of etcd 3.7 or detcd");
+                report.add(Level::Blocker.finding(message).hint(hint.as_deref().unwrap_or("correct or remove it")));
+            }
+            Err(error) => report.add(Level::Blocker.finding(error)),
+        }
+    }
+    accepted
+}
+
+/// A removed variable or file key does not stop a start. It silently loses its effect.
+fn from_warning(line: &Line, launch: &Launch) -> Finding {
+    let field = |name| line.fields.iter().find(|(field, _)| *field == name).and_then(|(_, value)| value.as_str());
+    let removed = if let Some(variable) = field("environment-variable") {
+        let name = variable.trim_start_matches("ETCD_").replace('_', "-").to_lowercase();
+        let spell = |name: &str| format!("ETCD_{}=", name.replace('-', "_").to_uppercase());
+        Some(variable).zip(replacement(&name, launch.variables.get(variable).map(String::as_str), spell))
+    } else {
+        let spell = |name: &str| format!("{}: ", position(name).and_then(|flag| FLAGS[flag].yaml).unwrap_or(name));
+        field("key").and_then(|key| Some((key, replacement(&key.to_lowercase(), None, spell)?)))
+    };
+    let Some((name, hint)) = removed else { return Level::Warning.finding(line) };
+    let rejects_peers = name.to_lowercase().contains("san") && !hint.ends_with("false");
+    let level = if rejects_peers { Level::Blocker } else { Level::Warning };
+    level.finding(format!("{name} is ignored, because etcd 3.7 has removed it")).hint(hint)
+}
+
+/// What to do about a flag of etcd 3.5 or 3.6 that 3.7 lacks. `spell` starts a setting in the user's syntax.
+fn replacement(name: &str, value: Option<&str>, spell: impl Fn(&str) -> String) -> Option<String> {
+    let switch = value.and_then(parse_bool).map(|is_on| is_on.to_string());
+    let stable = name.strip_prefix("experimental-").unwrap_or_default();
+    if let Some((_, gate)) = GATES.iter().find(|(flag, _)| *flag == stable) {
+        return Some(format!(
+            "replace it with {}{gate}={}",
+            spell("feature-gates"),
+            switch.as_deref().unwrap_or("VALUE")
+        ));
+    }
+    if position(stable).is_some() {
+        return Some(format!("replace it with {}{}", spell(stable), value.unwrap_or("VALUE")));
+    }
+    let advice = match name {
+        "enable-v2" | "experimental-enable-v2v3" => {
+            "remove it; the v2 API is gone, so its clients and data must move to v3"
+        }
+        "discovery" | "discovery-proxy" => "remove it; only a new cluster needs discovery, with --discovery-endpoints",
+        _ if name == "proxy" || name.starts_with("proxy-") => "remove it; for a proxy, use detcd grpc-proxy",
+        _ => return None,
+    };
+    Some(advice.to_owned())
+}
