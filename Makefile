@@ -69,7 +69,7 @@ KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2
   mutants model model-large model-explore porcupine porcupine-mutants fuzz fuzz-coverage conformance conformance-etcd \
   build-failpoints failpoints-test robustness \
   conformance-test upstream-tests clients corpus crash-test store-damage crash-images full-disk-test memory-drill upgrade-drill \
-  backup-drill lease-drill sick-drill overload-drill bench-overload bench-sick proxy-drill alert-test alert-drill deploy-test install-test bench bench-kubernetes bench-smoke bench-startup same-answers second-opinion-mutants \
+  backup-drill lease-drill sick-drill overload-drill preflight-drill recipes-drill bench-overload bench-sick proxy-drill alert-test alert-drill deploy-test install-test bench bench-kubernetes bench-smoke bench-startup same-answers second-opinion-mutants \
   second-opinion kills full-disks model-larger start-times explore programs bench-raft bench-sick
 .PHONY: release release-test release-check deny portable-test test-quick check-extras mutants-scripted memory-limit-test
 
@@ -262,6 +262,12 @@ sick-drill: build ## Measure what clients see of a slow disk or a broken link on
 
 overload-drill: build ## Offer more load than members can serve, beside etcd (ONLY, ARGS; needs root)
 	cd tests/conformance && go run ./cmd/drill overload -detcd $(RELEASE)/detcd $(if $(ONLY),-only '$(ONLY)') $(ARGS)
+
+preflight-drill: build ## Replay the WALs of etcd 3.5, 3.6 and 3.7 with detcdutl preflight (ONLY: a version; REVISIONS)
+	cd tests/conformance && go run ./cmd/drill preflight -detcd $(RELEASE)/detcd $(if $(ONLY),-only $(ONLY)) $(if $(REVISIONS),-revisions $(REVISIONS))
+
+recipes-drill: build ## Run the code of docs/recipes.md through lost leases and compactions
+	cd tests/conformance && go run ./cmd/drill recipes -detcd $(RELEASE)/detcd
 
 alert-test: ## Test the alert rules (needs promtool)
 	promtool check config deploy/monitoring/prometheus.yml

@@ -31,7 +31,9 @@ var drills = map[string]drill{
 	"leases":     leaseDrill,
 	"memory":     memoryDrill,
 	"overload":   overloadDrill,
+	"preflight":  preflightDrill,
 	"proxy":      proxyDrill,
+	"recipes":    recipesDrill,
 	"sick":       sickMemberDrill,
 	"upstream":   upstreamDrill,
 	"robustness": robustnessDrill,
@@ -39,7 +41,7 @@ var drills = map[string]drill{
 
 func main() {
 	if len(os.Args) < 2 || drills[os.Args[1]] == nil {
-		fmt.Fprintln(os.Stderr, "usage: drill upgrade|alerts|backup|leases|memory|overload|proxy|sick|upstream|robustness -detcd PATH [-only NAME] [-keep]")
+		fmt.Fprintln(os.Stderr, "usage: drill upgrade|alerts|backup|leases|memory|overload|preflight|proxy|recipes|sick|upstream|robustness -detcd PATH [-only NAME] [-keep]")
 		os.Exit(2)
 	}
 	if err := run(os.Args[1], os.Args[2:]); err != nil {
