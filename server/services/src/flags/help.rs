@@ -24,7 +24,7 @@ pub fn help() -> String {
         .disable_version_flag(true)
         .next_line_help(true)
         .args(listed.map(argument));
-    command.render_help().to_string().lines().map(wrap).collect()
+    command.render_help().to_string().replace("{%n}", "{n}").lines().map(wrap).collect()
 }
 
 /// Breaks a line between words, and keeps its indentation. clap's `wrap_help` would also change the tools' help.
@@ -88,7 +88,8 @@ pub fn version(arch: &str) -> String {
 
 fn argument(flag: &'static Flag) -> Arg {
     let help = match flag.support {
-        Support::Supported => flag.help.to_owned(),
+        // clap would replace this with a newline.
+        Support::Supported => flag.help.replace("{n}", "{%n}"),
         Support::NoEffect(reason) => format!("has no effect: {reason}"),
     };
     let argument = Arg::new(flag.name).long(flag.name).help(help).help_heading(flag.group.title());
@@ -109,7 +110,7 @@ mod tests {
         }
         assert!(help.contains("--grpc-keepalive-timeout <duration>") && help.contains("--listen-peer-urls <urls>"));
         assert_eq!(help.lines().chain(usage().lines()).find(|line| COLUMNS < line.len()), None);
-        assert!(!help.contains("--cluster-active-size"));
+        assert!(!help.contains("--cluster-active-size") && help.contains("{n}"));
         assert!(help.contains("[default: http://localhost:2379]"));
     }
 
