@@ -57,7 +57,7 @@ fn unusable_data_blocks_and_wrong_input_is_incomplete() {
 }
 
 #[test]
-fn replay_names_the_revision_of_a_planted_difference() {
+fn replay_names_the_revision_of_an_injected_difference() {
     let mut member = Member::new();
     member.run(
         "detcdctl put a 1; detcdctl snapshot save s; detcdctl put a 2; detcdctl put private-key private-value
@@ -121,7 +121,7 @@ fn unit_is_read_with_its_drop_ins_and_environment_files() {
 #[test]
 fn other_kinds_of_settings_are_recognized() {
     let rows = [
-        ("name: a\nexperimental-compaction-batch-limit: 5", 0, "with compaction-batch-limit: VALUE"),
+        ("name: a\nexperimental-compaction-batch-limit: 5", 0, "with compaction-batch-limit: 5"),
         ("ETCD_NAME=a\nETCD_PROXY=off", 0, "this environment file: 1"),
         ("ETCD_EXPERIMENTAL_PEER_SKIP_CLIENT_SAN_VERIFICATION=true", 1, "Verdict: blocked"),
         (
@@ -134,7 +134,10 @@ fn other_kinds_of_settings_are_recognized() {
             0,
             "systemd unit: 1",
         ),
-        ("/bin/etcd\0--enable-v2\0--proxy\0off\0", 1, "--proxy is not a flag"),
+        ("etcd --enable-v2 --proxy off", 1, "--proxy is not a flag"),
+        ("etcd-arg: [name=a]", 1, "found no setting"),
+        ("--force-new-cluster", 1, "Verdict: blocked"),
+        ("--log-outputs /absent/log", 0, "does not start without it"),
         ("etcd --name $HOST", 1, "$HOST is not known"),
         ("docker run -v a:b etcd --name a", 1, "container runtime"),
         ("etcd --config-file /absent", 1, "Verdict: incomplete"),
@@ -143,4 +146,10 @@ fn other_kinds_of_settings_are_recognized() {
     for (text, code, part) in rows {
         check_config(&[("settings", text)], code, &[part]);
     }
+}
+
+#[test]
+fn settings_outside_the_named_file_are_read_or_reported() {
+    check_config(&[("cmdline", "/bin/etcd\0--name\0a\0"), ("environ", "A=b\0ETCD_MAX_WALS=9\0")], 0, &["process: 2"]);
+    check_config(&[("unit", "[Service]\nExecStart=/etcd --name a"), ("etcd", "#!/bin/sh")], 1, &["/etcd is a script"]);
 }

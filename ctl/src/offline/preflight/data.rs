@@ -20,6 +20,8 @@ use crate::offline::source::{Format, Source};
 use crate::offline::{block_on, checksum, hashkv, load_store};
 use crate::output::progress::Progress;
 
+const TMPDIR_HINT: &str = "set TMPDIR to another directory";
+
 /// A database in etcd's format.
 pub(super) struct Database {
     pub(super) source: Source,
@@ -68,10 +70,10 @@ impl Database {
         let (parent, bytes) = (std::env::temp_dir(), self.source.size()?);
         let needed = (bytes + extra_bytes) / 2 * 3 + RESERVES_BYTES;
         // A running etcd may share this disk.
-        if disk::free_bytes(&parent)? < needed {
+        if disk::free_bytes(&parent).map_err(|fault| Finding::from(fault).hint(TMPDIR_HINT))? < needed {
             let message =
                 format!("the temporary store needs {} of free space in {}", size::format(needed), parent.display());
-            return Err(Level::Error.finding(message).hint("set TMPDIR to another directory"));
+            return Err(Level::Error.finding(message).hint(TMPDIR_HINT));
         }
         let directory = tempfile::tempdir().map_err(Fault::disk("create a directory in", &parent))?;
         let store = Lmdb::open(directory.path())?;

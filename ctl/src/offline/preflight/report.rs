@@ -27,7 +27,7 @@ pub(super) enum Level {
     Blocker,
 }
 
-#[derive(Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 pub(super) struct Finding {
     level: Level,
     message: String,

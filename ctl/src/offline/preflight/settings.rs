@@ -3,12 +3,14 @@
 use std::cell::Cell;
 
 use detcd_common::go_syntax::parse_bool;
-use detcd_common::log::{Line, Severity};
+use detcd_common::log::{Line, Output, Severity};
 use detcd_services::config::{self, Config, Refused, Request};
 use detcd_services::flags::command_line::{self, FlagError};
 use detcd_services::flags::environment::EnvironmentError;
+use detcd_services::flags::parse_yaml;
 use detcd_services::flags::settings::Settings;
 use detcd_services::flags::table::{FLAGS, Kind, position};
+use serde_json::Value;
 
 use super::launch::Launch;
 use super::report::{Finding, Level, Report};
@@ -39,10 +41,7 @@ const GO_VARIABLES: [&str; 5] = ["GOMAXPROCS", "GOGC", "GOMEMLIMIT", "GODEBUG", 
 
 pub(super) fn check(launch: &Launch, report: &mut Report) -> Result<Config, Finding> {
     let (args, mut variables) = (accepted_args(&launch.args, report), launch.variables.clone());
-    for file in &launch.absent_files {
-        let hint = "if the member's machine has it, run this there, or copy it below --root";
-        report.add(Level::Warning.finding(format!("the optional file {} does not exist", file.display())).hint(hint));
-    }
+    launch.gaps.iter().for_each(|gap| report.add(gap.clone()));
     let unreadable = Cell::new(None);
     let outcome = loop {
         let outcome = config::read(&args, &Vec::from_iter(variables.clone()), |path| {
@@ -55,8 +54,12 @@ pub(super) fn check(launch: &Launch, report: &mut Report) -> Result<Config, Find
         report.add(Level::Blocker.finding(format!("{variable}: {error}")));
         variables.remove(variable);
     };
-    for line in outcome.lines.iter().filter(|line| Severity::Warn <= line.severity) {
-        report.add(from_warning(line, launch));
+    let file = outcome.lines.iter().find_map(|line| launch.read(field(line, "path")?.as_ref()).ok());
+    let file = file.and_then(|bytes| parse_yaml(&bytes).ok()).unwrap_or_default();
+    // etcd logs the same warnings about its defaults.
+    let usual = config::read(&[], &[], |_| Ok(Vec::new())).lines;
+    for line in outcome.lines.iter().filter(|line| Severity::Warn <= line.severity && !usual.contains(line)) {
+        from_warning(line, launch, &file).into_iter().for_each(|finding| report.add(finding));
     }
     let config = match outcome.result {
         Ok(Request::Start(config)) => *config,
@@ -67,22 +70,42 @@ pub(super) fn check(launch: &Launch, report: &mut Report) -> Result<Config, Find
             }));
         }
     };
-    for (_, note) in
-        DIFFERENCES.iter().filter(|(part, _)| outcome.settings.iter().any(|setting| setting.contains(part)))
-    {
-        report.add(Level::Note.finding(note));
+    if outcome.settings.is_empty() {
+        let message = format!("found no setting of etcd 3.7 in this {}", launch.kind);
+        return Err(Level::Error.finding(message).hint("is it the file that etcd itself starts with?"));
     }
-    let legacy = FLAGS.iter().filter(|flag| flag.kind == Kind::Ignored);
-    for flag in
-        legacy.filter(|flag| outcome.settings.iter().any(|setting| setting.split('=').next() == Some(flag.name)))
-    {
-        report.add(Level::Note.finding(format!("--{} has no effect, as in etcd", flag.name)));
-    }
-    for name in GO_VARIABLES.into_iter().filter(|name| variables.contains_key(*name)) {
-        report.add(Level::Note.finding(format!("{name} has no effect, because detcd is not a Go program")));
+    report_differences(&outcome.settings, launch, report);
+    for output in config.logging.outputs.iter().chain(&config.audit.outputs) {
+        let Output::File { path, rotation: None } = output else { continue };
+        if !launch.locate(&path.with_file_name(".")).exists() {
+            let message = format!("the directory of the log file {} does not exist", path.display());
+            report.add(Level::Warning.finding(message).hint("a member does not start without it"));
+        }
     }
     report.add(Level::Ok.finding(format!("accepted settings in this {}: {}", launch.kind, outcome.settings.len())));
     Ok(config)
+}
+
+/// Each of `settings` is `name=value`.
+fn report_differences(settings: &[String], launch: &Launch, report: &mut Report) {
+    let contains = |part| settings.iter().any(|setting| setting.contains(part));
+    for (_, note) in DIFFERENCES.into_iter().filter(|(part, _)| contains(*part)) {
+        report.add(Level::Note.finding(note));
+    }
+    if contains("force-new-cluster=true") {
+        report.add(
+            Level::Blocker
+                .finding("--force-new-cluster is set, so a start would drop all other members")
+                .hint("remove it"),
+        );
+    }
+    let flags = settings.iter().filter_map(|setting| Some(FLAGS[position(setting.split_once('=')?.0)?]));
+    for flag in flags.filter(|flag| flag.kind == Kind::Ignored) {
+        report.add(Level::Note.finding(format!("--{} has no effect, as in etcd", flag.name)));
+    }
+    for name in GO_VARIABLES.into_iter().filter(|name| launch.variables.contains_key(*name)) {
+        report.add(Level::Note.finding(format!("{name} has no effect, because detcd is not a Go program")));
+    }
 }
 
 fn accepted_args(args: &[String], report: &mut Report) -> Vec<String> {
@@ -99,7 +122,7 @@ fn accepted_args(args: &[String], report: &mut Report) -> Vec<String> {
             Ok(_) => accepted.extend_from_slice(flag),
             Err(FlagError::NotDefined(name)) => {
                 let value = arg.split_once('=').map(|(_, value)| value).or_else(|| flag.get(1).map(String::as_str));
-                let hint = replacement(&name, Some(value.unwrap_or("true")), |name| format!("--{name}="));
+                let hint = replacement(&name, value.unwrap_or("true"), |name| format!("--{name}="));
                 let message = format!("--{name} is not a flag of etcd 3.7 or detcd");
                 report.add(Level::Blocker.finding(message).hint(hint.as_deref().unwrap_or("correct or remove it")));
             }
@@ -110,35 +133,37 @@ fn accepted_args(args: &[String], report: &mut Report) -> Vec<String> {
 }
 
 /// A removed variable or file key does not stop a start. It silently loses its effect.
-fn from_warning(line: &Line, launch: &Launch) -> Finding {
-    let field = |name| line.fields.iter().find(|(field, _)| *field == name).and_then(|(_, value)| value.as_str());
-    let removed = if let Some(variable) = field("environment-variable") {
-        let name = variable.trim_start_matches("ETCD_").replace('_', "-").to_lowercase();
+fn from_warning(line: &Line, launch: &Launch, file: &Value) -> Option<Finding> {
+    let (name, value, hint) = if let Some(variable) = field(line, "environment-variable") {
+        let (flag, value) =
+            (variable.trim_start_matches("ETCD_").replace('_', "-"), launch.variables.get(variable)?.as_str());
         let spell = |name: &str| format!("ETCD_{}=", name.replace('-', "_").to_uppercase());
-        Some(variable).zip(replacement(&name, launch.variables.get(variable).map(String::as_str), spell))
-    } else {
+        (variable, value, replacement(&flag.to_lowercase(), value, spell))
+    } else if let Some((key, value)) = field(line, "key").and_then(|key| Some((key, file.get(key)?))) {
+        let value = (!value.is_null()).then(|| value.as_str().unwrap_or_default())?;
         let spell = |name: &str| format!("{}: ", position(name).and_then(|flag| FLAGS[flag].yaml).unwrap_or(name));
-        field("key").and_then(|key| Some((key, replacement(&key.to_lowercase(), None, spell)?)))
+        (key, value, replacement(&key.to_lowercase(), value, spell))
+    } else {
+        ("", "", None)
     };
-    let Some((name, hint)) = removed else { return Level::Warning.finding(line) };
-    let rejects_peers = name.to_lowercase().contains("san") && !hint.ends_with("false");
+    let Some(hint) = hint else { return Some(Level::Warning.finding(line)) };
+    let rejects_peers = name.to_lowercase().ends_with("verification") && parse_bool(value) != Some(false);
     let level = if rejects_peers { Level::Blocker } else { Level::Warning };
-    level.finding(format!("{name} is ignored, because etcd 3.7 has removed it")).hint(hint)
+    (!value.is_empty()).then(|| level.finding(format!("{name} is ignored, because etcd 3.7 has removed it")).hint(hint))
+}
+
+fn field<'a>(line: &'a Line, name: &str) -> Option<&'a str> {
+    line.fields.iter().find(|(field, _)| *field == name)?.1.as_str()
 }
 
 /// What to do about a flag of etcd 3.5 or 3.6 that 3.7 lacks. `spell` starts a setting in the user's syntax.
-fn replacement(name: &str, value: Option<&str>, spell: impl Fn(&str) -> String) -> Option<String> {
-    let switch = value.and_then(parse_bool).map(|is_on| is_on.to_string());
+fn replacement(name: &str, value: &str, spell: impl Fn(&str) -> String) -> Option<String> {
     let stable = name.strip_prefix("experimental-").unwrap_or_default();
     if let Some((_, gate)) = GATES.iter().find(|(flag, _)| *flag == stable) {
-        return Some(format!(
-            "replace it with {}{gate}={}",
-            spell("feature-gates"),
-            switch.as_deref().unwrap_or("VALUE")
-        ));
+        return Some(format!("replace it with {}{gate}={value}", spell("feature-gates")));
     }
     if position(stable).is_some() {
-        return Some(format!("replace it with {}{}", spell(stable), value.unwrap_or("VALUE")));
+        return Some(format!("replace it with {}{value}", spell(stable)));
     }
     let advice = match name {
         "enable-v2" | "experimental-enable-v2v3" => {

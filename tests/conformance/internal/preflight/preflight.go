@@ -1,4 +1,4 @@
-// Package preflight runs `detcdutl preflight` on what a real etcd has written, with and without planted differences.
+// Package preflight runs `detcdutl preflight` on what a real etcd has written, with and without injected differences.
 package preflight
 
 import (
@@ -51,8 +51,8 @@ func Run(ctx context.Context, etcd, detcdutl, dir string, revisions int64) error
 		return err
 	}
 	// Each is earlier than the one before, because the report names the first.
-	for _, plant := range []func(*bbolt.Bucket) ([]byte, error){removeRecentRow, removeCompactedRow} {
-		revision, err := edit(filepath.Join(member.DataDir(), "member", "snap", "db"), plant)
+	for _, inject := range []func(*bbolt.Bucket) ([]byte, error){removeRecentRow, removeCompactedRow} {
+		revision, err := edit(filepath.Join(member.DataDir(), "member", "snap", "db"), inject)
 		if err = errors.Join(err, check(1, fmt.Sprintf("blocker  revision %d ", revision))); err != nil {
 			return err
 		}
@@ -85,14 +85,14 @@ func write(ctx context.Context, member *ensemble.Member, saved string, revisions
 	return err
 }
 
-// edit returns the revision of the row that plant has changed.
-func edit(path string, plant func(*bbolt.Bucket) ([]byte, error)) (revision uint64, err error) {
+// edit returns the revision of the row that inject has changed.
+func edit(path string, inject func(*bbolt.Bucket) ([]byte, error)) (revision uint64, err error) {
 	database, err := bbolt.Open(path, 0o600, nil)
 	if err != nil {
 		return 0, err
 	}
 	err = database.Update(func(tx *bbolt.Tx) error {
-		key, err := plant(tx.Bucket([]byte("key")))
+		key, err := inject(tx.Bucket([]byte("key")))
 		revision = binary.BigEndian.Uint64(key)
 		return err
 	})

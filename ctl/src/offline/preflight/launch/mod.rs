@@ -18,8 +18,7 @@ use super::report::{Finding, Level};
 const FILE_BYTES_MAX: u64 = 16 << 20;
 /// Assignments that refer to each other could otherwise grow exponentially.
 const WORD_BYTES_MAX: usize = 128 << 10;
-const COMMAND_LINE_HINT: &str =
-    "pass etcd's actual command line instead: --command-line, or --config /proc/PID/cmdline";
+const COMMAND_LINE_HINT: &str = "pass the unit that starts etcd, or the running process: --config /proc/PID/cmdline";
 
 #[derive(Default)]
 pub(super) struct Launch {
@@ -29,8 +28,8 @@ pub(super) struct Launch {
     pub(super) args: Vec<String>,
     pub(super) variables: BTreeMap<String, String>,
     pub(super) memory_limit: Option<u64>,
-    /// Optional files that may exist on the member's machine.
-    pub(super) absent_files: Vec<PathBuf>,
+    /// About settings that may be missing here.
+    pub(super) gaps: Vec<Finding>,
     root: PathBuf,
     working_directory: PathBuf,
     /// From a path in the container to the one on its host.
@@ -46,7 +45,7 @@ impl Launch {
         let first = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
         let first = first.ok_or_else(|| Level::Error.finding(format!("{} has no settings", path.display())))?;
         if text.contains('\0') {
-            launch.kind = "command line";
+            launch.read_process(path)?;
             launch.set_command(text.split_terminator('\0').map(str::to_owned).collect())?;
         } else if text.lines().any(|line| line.trim() == "[Service]") {
             unit::read(&mut launch, &text, path)?;
@@ -77,6 +76,19 @@ impl Launch {
         Ok(launch)
     }
 
+    /// Reads what is beside `/proc/PID/cmdline`. The process may be in a container.
+    fn read_process(&mut self, cmdline: &Path) -> Result<(), Finding> {
+        self.kind = "process";
+        let [environ, root, cwd] = ["environ", "root", "cwd"].map(|name| cmdline.with_file_name(name));
+        let bytes = read_limited(&environ)
+            .map_err(|error| unreadable(&environ, &error).hint("run this as root, or copy /proc/PID/environ too"))?;
+        self.variables.extend(String::from_utf8_lossy(&bytes).split('\0').filter_map(shell::assignment));
+        if let Ok(directory) = cwd.read_link() {
+            (self.root, self.working_directory) = (root, directory);
+        }
+        Ok(())
+    }
+
     /// Takes the words of a command, which may start with a shell or a wrapper such as `ionice`.
     fn set_command(&mut self, words: Vec<String>) -> Result<(), Finding> {
         let program = words.first().and_then(|word| word.rsplit('/').next()).unwrap_or_default();
@@ -94,7 +106,7 @@ impl Launch {
     }
 
     /// Where a file that etcd opens is on this machine.
-    fn locate(&self, path: &Path) -> PathBuf {
+    pub(super) fn locate(&self, path: &Path) -> PathBuf {
         let path = self.working_directory.join(path);
         let on_host = self
             .mounts

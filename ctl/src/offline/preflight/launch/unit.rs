@@ -30,7 +30,12 @@ pub(super) fn read(launch: &mut Launch, text: &str, path: &Path) -> Result<(), F
     for file in values("EnvironmentFile") {
         let path = Path::new(file.trim_start_matches('-'));
         if file.starts_with('-') && launch.locate(path).try_exists().is_ok_and(|exists| !exists) {
-            launch.absent_files.push(launch.locate(path));
+            let message = format!("the optional file {} does not exist", launch.locate(path).display());
+            launch.gaps.push(
+                Level::Warning
+                    .finding(message)
+                    .hint("if the member's machine has it, run this there, or copy it below --root"),
+            );
         } else {
             read_environment(launch, &decode(&launch.read(path)?))?;
         }
@@ -45,6 +50,11 @@ pub(super) fn read(launch: &mut Launch, text: &str, path: &Path) -> Result<(), F
             Some(name) => words.extend(split(value(name))?),
             None => words.push(super::substitute(&word, ("${", '}'), |name| Some(value(name)))),
         }
+    }
+    let is_script = |program: &&String| launch.read(program.as_ref()).is_ok_and(|bytes| bytes.starts_with(b"#!"));
+    if let Some(script) = words.first().filter(is_script) {
+        let message = format!("{script} is a script, and any settings that it adds are not checked");
+        launch.gaps.push(Level::Error.finding(message).hint("check the running process: --config /proc/PID/cmdline"));
     }
     launch.set_command(words)
 }
