@@ -12,7 +12,7 @@ import (
 )
 
 func WithLock(ctx context.Context, client *clientv3.Client, name string, work func(*concurrency.Mutex) error) error {
-	session, err := concurrency.NewSession(client, concurrency.WithTTL(15))
+	session, err := newSession(ctx, client, 15)
 	if err != nil {
 		return err
 	}
@@ -22,6 +22,15 @@ func WithLock(ctx context.Context, client *clientv3.Client, name string, work fu
 		return err
 	}
 	return work(mutex)
+}
+
+// newSession can be cancelled during an outage, and can still revoke its lease after ctx has ended.
+func newSession(ctx context.Context, client *clientv3.Client, ttl int) (*concurrency.Session, error) {
+	lease, err := client.Grant(ctx, int64(ttl))
+	if err != nil {
+		return nil, err
+	}
+	return concurrency.NewSession(client, concurrency.WithLease(lease.ID), concurrency.WithTTL(ttl))
 }
 
 var ErrFenced = errors.New("the lock or the leadership was lost")
@@ -37,7 +46,7 @@ func FencedPut(ctx context.Context, client *clientv3.Client, fence clientv3.Cmp,
 // WhileLeased runs work until its lease is lost, and then again with a new lease.
 func WhileLeased(ctx context.Context, client *clientv3.Client, ttl int, work func(context.Context, *concurrency.Session)) {
 	for ; ctx.Err() == nil; time.Sleep(time.Second) {
-		session, err := concurrency.NewSession(client, concurrency.WithTTL(ttl))
+		session, err := newSession(ctx, client, ttl)
 		if err != nil {
 			continue
 		}
