@@ -120,6 +120,7 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
         &[
             "server/src/failpoints/http.rs",
             "server/node/src/member/handle.rs",
+            "server/common/src/log/buffered.rs",
             "server/common/src/log/queue.rs",
             "server/common/src/log/rotate.rs",
             "server/node/src/platform/priority.rs",

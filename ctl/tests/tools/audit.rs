@@ -73,3 +73,13 @@ fn write_whose_caller_has_left_is_logged_as_unknown() {
     member.run("detcdctl member add m --peer-urls unix://p:2; ! ETCDCTL_COMMAND_TIMEOUT=2s detcdctl put a b");
     eventually(|| member.read("audit").contains(r#""keys":[{"op":"put","key":"a"}],"result":"unknown""#));
 }
+
+#[test]
+fn torn_line_of_an_earlier_process_is_ended_and_marked() {
+    let mut member = Member::stopped();
+    member.run("printf '{torn' >audit");
+    member.start("--audit-log-outputs audit");
+    member.stop();
+    let marker: Value = serde_json::from_str(member.read("audit").strip_prefix("{torn\n").unwrap()).unwrap();
+    assert_eq!(marker["msg"], "audit lines were lost");
+}

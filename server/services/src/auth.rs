@@ -116,7 +116,7 @@ impl<'a, B: Backend> Authorizer<'a, B> {
             let status = rejection_status(self.on_denial(caller, &info, &denial));
             if let (Some(log), Action::Administer) = (self.member.audit_log().get(), action) {
                 let call = Box::new((info.username, Call::new(refusals::method_name(caller.request_type), None)));
-                log.begin(caller.address(), Change::Call(call)).finish(Outcome::Failed(status.message()));
+                log.begin(caller, Change::Call(call)).finish(Outcome::Failed(status.message()));
             }
             return Err(status);
         }
@@ -145,10 +145,10 @@ impl<'a, B: Backend> Authorizer<'a, B> {
     }
 
     /// Starts the audit record of an administrator's call.
-    pub(crate) async fn audit(&self, admin: &Administrator, call: Call) -> Record<'a> {
+    pub(crate) async fn audit(&self, admin: &'a Administrator, call: Call) -> Record<'a> {
         let Some(log) = self.member.audit_log().get() else { return Record::default() };
         let user = self.identify(admin.caller()).await.unwrap_or_default().username;
-        log.begin(admin.caller().address(), Change::Call(Box::new((user, call))))
+        log.begin(admin.caller(), Change::Call(Box::new((user, call))))
     }
 
     /// Checks permission for a watch on the range as the client sent it, before any later normalization.

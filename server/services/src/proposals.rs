@@ -229,8 +229,7 @@ impl<'a, B: Backend> Proposer<'a, B> {
             leaderless.store(false, Ordering::Relaxed);
         }
         let audit_log = self.member.audit_log().get();
-        let mut record =
-            audit_log.map(|log| log.begin(caller.address(), Change::Entry(payload.clone()))).unwrap_or_default();
+        let mut record = audit_log.map(|log| log.begin(caller, Change::Entry(payload.clone()))).unwrap_or_default();
         let mut backoff = FIRST_LEADER_POLL;
         loop {
             wait_for_leader(leaderless, || self.lacks_leader()).await;

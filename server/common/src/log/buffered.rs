@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::FileTypeExt as _;
+use std::os::unix::fs::{FileExt as _, FileTypeExt as _};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -39,6 +39,8 @@ struct State {
     /// Allocated, including the chunk that is being written.
     bytes: usize,
     lost: u64,
+    /// The lines of these chunks, including the lost ones whose marker is not written.
+    unwritten: u64,
     warned_at: Option<Instant>,
     is_closed: bool,
 }
@@ -46,6 +48,7 @@ struct State {
 #[derive(Debug)]
 struct Chunk {
     lines: Vec<u8>,
+    count: u64,
     lost_after: u64,
 }
 
@@ -62,8 +65,12 @@ impl BufferedLog {
                 Err(error) if error.is_disk_full() => None,
                 result => result?,
             };
+            let is_torn = !is_fifo && last_byte(&output).is_some_and(|byte| byte != b'\n');
             log.start(writer, move || open_one(&output).map_err(|error| error.cause))
                 .map_err(|cause| OpenError { path: "a thread".into(), cause })?;
+            if let Some(queue) = log.0.last().filter(|_| is_torn) {
+                queue.push(format!("\n{}", marker("null")).as_bytes());
+            }
         }
         Ok(log)
     }
@@ -95,9 +102,9 @@ impl BufferedLog {
         for queue in &self.0 {
             let timeout = deadline.saturating_duration_since(Instant::now());
             let waited = queue.changed.wait_timeout_while(queue.lock(), timeout, |state| 0 < state.bytes);
-            let bytes = waited.unwrap_or_else(PoisonError::into_inner).0.bytes;
-            if 0 < bytes {
-                tracing::warn!(bytes, "failed to write the last lines of the audit log");
+            let lines = waited.unwrap_or_else(PoisonError::into_inner).0.unwritten;
+            if 0 < lines {
+                tracing::warn!(lines, "failed to write the last lines of the audit log");
             }
         }
     }
@@ -120,9 +127,11 @@ impl Queue {
     fn push(&self, line: &[u8]) {
         let mut state = self.lock();
         let bytes = state.bytes;
+        state.unwritten += 1;
         match state.chunks.back_mut() {
             Some(chunk) if chunk.lost_after == 0 && chunk.lines.len() + line.len() <= CHUNK_BYTES => {
                 chunk.lines.extend_from_slice(line);
+                chunk.count += 1;
             }
             Some(chunk) if QUEUED_BYTES_MAX <= bytes => {
                 chunk.lost_after += 1;
@@ -133,7 +142,7 @@ impl Queue {
                 let mut lines = Vec::with_capacity(CHUNK_BYTES.max(line.len()));
                 lines.extend_from_slice(line);
                 state.bytes += lines.capacity();
-                state.chunks.push_back(Chunk { lines, lost_after: 0 });
+                state.chunks.push_back(Chunk { lines, count: 1, lost_after: 0 });
                 if bytes == 0 {
                     self.changed.notify_all();
                 }
@@ -142,7 +151,7 @@ impl Queue {
     }
 
     fn drain(&self, mut writer: Option<Writer>, open: &dyn Fn() -> io::Result<Writer>) {
-        while let Some(Chunk { lines, lost_after }) = self.next_chunk() {
+        while let Some(Chunk { lines, count, lost_after }) = self.next_chunk() {
             let marker = if lost_after == 0 { String::new() } else { marker(lost_after) };
             for mut rest in [&lines, marker.as_bytes()] {
                 // A full disk or a reader's restart loses nothing until the queue is full.
@@ -155,7 +164,8 @@ impl Queue {
                     std::thread::sleep(RETRY_INTERVAL);
                 }
             }
-            self.lock().bytes -= lines.capacity();
+            let mut state = self.lock();
+            (state.bytes, state.unwritten) = (state.bytes - lines.capacity(), state.unwritten - count - lost_after);
         }
     }
 
@@ -188,7 +198,14 @@ fn write_rest(writer: &mut Option<Writer>, open: &dyn Fn() -> io::Result<Writer>
     writer.flush()
 }
 
-fn marker(lost: u64) -> String {
+/// An earlier process may have stopped in the middle of a line, on a full disk.
+fn last_byte(output: &Output) -> Option<u8> {
+    let (Output::File { path, .. }, mut byte) = (output, [0]) else { return None };
+    let offset = path.metadata().ok()?.len().checked_sub(1)?;
+    std::fs::File::open(path).and_then(|file| file.read_exact_at(&mut byte, offset)).ok().map(|()| byte[0])
+}
+
+fn marker(lost: impl std::fmt::Display) -> String {
     let time = timestamp(SystemTime::now());
     format!("{{\"level\":\"warn\",\"ts\":\"{time}\",\"msg\":\"audit lines were lost\",\"lost\":{lost}}}\n")
 }

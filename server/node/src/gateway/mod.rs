@@ -26,7 +26,7 @@ use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
 use axum::routing::any;
-use detcd_services::request::certificate::ClientCertificate;
+use detcd_services::request::certificate::{ClientCertificate, GatewayCertificate};
 use tonic::{Code, Status};
 
 use self::requests::RequestBody;
@@ -92,6 +92,10 @@ impl Gateway {
         if let Some(address) = head.extensions.get::<SocketAddr>() {
             request.extensions_mut().insert(*address);
         }
+        head.extensions
+            .get()
+            .cloned()
+            .map(|certificate| request.extensions_mut().insert(GatewayCertificate(certificate)));
         let (head, body) = self.services.handle(request).await.into_parts();
         let mut response_body = ResponseBody::new(method, body, timeout, self.services.memory().clone());
         let result = match Status::from_header_map(&head.headers) {

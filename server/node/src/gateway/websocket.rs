@@ -19,6 +19,7 @@ use axum::http::{Method, Request, Response, StatusCode};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Buf as _;
+use detcd_services::request::certificate::ClientCertificate;
 use futures_util::{Sink, SinkExt as _, StreamExt as _};
 use http_body_util::BodyExt as _;
 use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
@@ -86,6 +87,10 @@ pub(super) fn accept(gateway: Arc<Gateway>, request: Request<Body>) -> Response<
     if let Some(address) = request.extensions().get::<SocketAddr>() {
         gateway_request.extensions_mut().insert(*address);
     }
+    request
+        .extensions()
+        .get::<ClientCertificate>()
+        .map(|certificate| gateway_request.extensions_mut().insert(certificate.clone()));
     takeover.register(|socket| run_session(gateway, gateway_request, socket));
     response
 }

@@ -16,6 +16,7 @@ use detcd_io::codec::entry;
 use detcd_io::handle::Applied;
 
 use self::line::JsonLine;
+use crate::request::caller::Caller;
 
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct AuditConfig {
@@ -56,7 +57,7 @@ pub(crate) enum Outcome<'a> {
 
 /// A change in progress. If it is dropped, its result is unknown. The default logs nothing.
 #[derive(Default)]
-pub(crate) struct Record<'a>(Option<(&'a AuditLog, Option<SocketAddr>, Change)>);
+pub(crate) struct Record<'a>(Option<(&'a AuditLog, &'a Caller, Change)>);
 
 impl Call {
     pub(crate) fn new(operation: &'static str, member: Option<MemberId>) -> Self {
@@ -66,8 +67,8 @@ impl Call {
 
 impl Record<'_> {
     pub(crate) fn finish(&mut self, outcome: Outcome<'_>) {
-        if let Some((log, client, change)) = self.0.take() {
-            log.write(client, change, outcome);
+        if let Some((log, caller, change)) = self.0.take() {
+            log.write(caller, change, outcome);
         }
     }
 }
@@ -86,22 +87,22 @@ impl AuditLog {
         Ok(Self { outputs, member_name: member_name.to_owned(), excluded_prefixes })
     }
 
-    pub(crate) const fn begin(&self, client: Option<SocketAddr>, change: Change) -> Record<'_> {
-        Record(Some((self, client, change)))
+    pub(crate) const fn begin<'a>(&'a self, caller: &'a Caller, change: Change) -> Record<'a> {
+        Record(Some((self, caller, change)))
     }
 
     /// This member, as the leader, has revoked an expired lease.
     pub fn on_lease_expired(&self, lease: LeaseId, applied: &Applied) {
-        let mut line = self.start_line("", None);
+        let mut line = self.start_line("", &Caller::MEMBER);
         line.text("op", "LeaseExpire").lease(lease);
         self.end_line(line, Outcome::Applied(applied));
     }
 
-    fn write(&self, client: Option<SocketAddr>, change: Change, outcome: Outcome<'_>) {
+    fn write(&self, caller: &Caller, change: Change, outcome: Outcome<'_>) {
         match change {
             Change::Entry(payload) => {
                 let request = entry::decode(payload).expect("this member has encoded it");
-                let mut line = self.start_line(&request.header.username, client);
+                let mut line = self.start_line(&request.header.username, caller);
                 let reply = if let Outcome::Applied(applied) = outcome { applied.reply.as_ref().ok() } else { None };
                 if command::describe(&mut line, request.command, reply, &self.excluded_prefixes).is_some() {
                     self.end_line(line, outcome);
@@ -109,7 +110,7 @@ impl AuditLog {
             }
             Change::Call(call) => {
                 let (user, Call { operation, member, peer_urls }) = *call;
-                let mut line = self.start_line(&user, client);
+                let mut line = self.start_line(&user, caller);
                 line.text("op", operation);
                 member.map(|id| line.text("member_id", id.to_string()));
                 (!peer_urls.is_empty()).then(|| line.text("peer_urls", peer_urls.join(",")));
@@ -118,8 +119,10 @@ impl AuditLog {
         }
     }
 
-    fn start_line(&self, user: &str, client: Option<SocketAddr>) -> JsonLine {
-        let client = client.map(|client| SocketAddr::new(client.ip().to_canonical(), client.port()).to_string());
+    fn start_line(&self, user: &str, caller: &Caller) -> JsonLine {
+        let user = caller.gateway_name.as_deref().filter(|_| user.is_empty()).unwrap_or(user);
+        let client =
+            caller.address().map(|client| SocketAddr::new(client.ip().to_canonical(), client.port()).to_string());
         let mut line = JsonLine::new();
         line.text("level", "info").text("ts", timestamp(SystemTime::now())).text("msg", "audit");
         line.text("member", &self.member_name).text("user", user).text("client", client.unwrap_or_default());

@@ -212,6 +212,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         let maintenance = self.member.maintenance().clone();
         let guard = self.member.limits().stop_grpc_on_defrag.then(|| maintenance.report_not_serving());
         let mut record = Authorizer::new(&self.member).audit(&admin, Call::new("Defragment", None)).await;
+        let admin = admin.clone();
         // A separate task, so that defragmentation continues if the client cancels.
         let task = task::spawn(async move {
             let _guard = guard;
@@ -256,7 +257,11 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
         let admin = Authorizer::new(&self.member).require_admin(caller).await?;
-        Members::new(&self.member).move_leader(&admin, MemberId(request.get_ref().target_id)).await?;
+        let transferee = MemberId(request.get_ref().target_id);
+        let mut record = Authorizer::new(&self.member).audit(&admin, Call::new("MoveLeader", Some(transferee))).await;
+        let result = Members::new(&self.member).move_leader(&admin, transferee).await;
+        record.finish(result.as_ref().map_or_else(|status| Outcome::Failed(status.message()), |()| Outcome::Succeeded));
+        result?;
         // etcd omits the header here.
         respond(pb::MoveLeaderResponse { header: None })
     }

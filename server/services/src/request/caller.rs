@@ -9,7 +9,7 @@ use detcd_core::watch::Create;
 use detcd_io::clock::Instant;
 use tonic::Request;
 
-use crate::request::certificate::ClientCertificate;
+use crate::request::certificate::{ClientCertificate, GatewayCertificate};
 use crate::request::header;
 use crate::request::shedder::Sheddable;
 use crate::request::timeline::{Phase, Timeline};
@@ -28,29 +28,40 @@ pub struct Caller {
     pub(crate) sheddable: Option<Sheddable>,
     /// The request's timeline, if it arrived over a socket.
     pub(crate) timeline: Option<Timeline>,
+    /// The common name behind a gateway request. It grants nothing, and serves only the audit log.
+    pub(crate) gateway_name: Option<Arc<str>>,
 }
 
 impl Caller {
     /// The caller for a member's own requests and those it makes for a peer.
-    pub const MEMBER: Self = Self { principal: Principal::Member, request_type: "", sheddable: None, timeline: None };
+    pub const MEMBER: Self =
+        Self { principal: Principal::Member, request_type: "", sheddable: None, timeline: None, gateway_name: None };
 
     /// Extracts the caller from a request. A token takes precedence over a certificate, even if the token is invalid.
     pub(crate) fn from_request<T>(request: &Request<T>) -> Self {
         let headers = request.metadata().as_ref();
         let token = TOKEN_KEYS.into_iter().find_map(|key| header::find(headers, key));
         let certificate = request.extensions().get::<ClientCertificate>();
+        let mut common_name = certificate.map(|certificate| Arc::clone(&certificate.common_name));
         // A gateway presents its own certificate, not the client's.
-        let certificate = certificate.filter(|_| header::find(headers, "grpcgateway-accept").is_none());
-        let common_name = certificate.map(|certificate| Arc::clone(&certificate.common_name));
+        let gateway_name = common_name.take_if(|_| header::find(headers, "grpcgateway-accept").is_some());
+        let gateway_name =
+            gateway_name.or_else(|| Some(Arc::clone(&request.extensions().get::<GatewayCertificate>()?.0.common_name)));
         let principal = Principal::Client { token: token.map(|token| parse_token(token.as_bytes())), common_name };
         let sheddable = Some(Sheddable::of(request));
-        Self { principal, request_type: type_path::<T>(), sheddable, timeline: request.extensions().get().cloned() }
+        Self {
+            principal,
+            request_type: type_path::<T>(),
+            sheddable,
+            timeline: request.extensions().get().cloned(),
+            gateway_name,
+        }
     }
 
     /// A client that sent a request of type `T` with this token, if any.
     pub fn with_token<T>(token: Option<&[u8]>) -> Self {
         let principal = Principal::Client { token: token.map(parse_token), common_name: None };
-        Self { principal, request_type: type_path::<T>(), sheddable: None, timeline: None }
+        Self { principal, request_type: type_path::<T>(), sheddable: None, timeline: None, gateway_name: None }
     }
 
     pub(crate) fn address(&self) -> Option<SocketAddr> {
@@ -106,7 +117,7 @@ impl CheckedWatch {
 }
 
 /// A caller with admin permission: an administrator, or this member itself.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Administrator(pub(crate) Caller);
 
 impl Administrator {
@@ -121,4 +132,18 @@ impl Administrator {
 /// The type name of a request, from which [`method`] extracts the method name on demand.
 pub(crate) fn type_path<T>() -> &'static str {
     type_name::<T>()
+}
+
+#[cfg(all(test, not(madsim)))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn name_behind_the_gateway_is_recorded_but_does_not_authenticate() {
+        let mut request = Request::new(());
+        request.extensions_mut().insert(GatewayCertificate(ClientCertificate { common_name: "root".into() }));
+        let caller = Caller::from_request(&request);
+        assert!(matches!(caller.principal, Principal::Client { common_name: None, .. }));
+        assert_eq!(caller.gateway_name.as_deref(), Some("root"));
+    }
 }

@@ -11,3 +11,7 @@ pub struct ClientCertificate {
     /// The subject's common name; empty if it has none.
     pub common_name: Arc<str>,
 }
+
+/// The certificate of a client of the JSON gateway. A type of its own, so that it can never authenticate.
+#[derive(Clone, Debug)]
+pub struct GatewayCertificate(pub ClientCertificate);
