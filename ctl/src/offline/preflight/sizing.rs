@@ -11,8 +11,8 @@ use super::data::Database;
 use super::report::{Finding, Level, Report};
 
 const DEFAULT_QUOTA_BYTES: i64 = 2 << 30;
-/// An empty member.
-const BASE_BYTES: u64 = 16 << 20;
+/// The process and its recent Raft entries.
+const BASE_BYTES: u64 = 32 << 20;
 const MEMORY_LIMIT_MIN: u64 = 128 << 20;
 /// The costs in the key index and the lessor, without the keys themselves.
 const KEY_BYTES: u64 = 20;
@@ -65,7 +65,7 @@ pub(super) fn check(
     Ok(bytes)
 }
 
-/// Errs on the high side, because it ignores the prefixes that keys share.
+/// Ignores the prefixes that keys share.
 fn idle_memory(database: &Database, store: &Store<Lmdb>) -> Result<u64, Fault> {
     let (mut rows, mut rewritten, mut key_bytes) = (0_u64, 0, 0);
     database.source.scan(Bucket::Key.name(), &mut |key, value| {
