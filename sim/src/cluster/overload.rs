@@ -58,7 +58,8 @@ impl Scenario {
 
 #[derive(Default)]
 struct Outcomes {
-    served: AtomicU64,
+    /// By heavy client.
+    served: [AtomicU64; HEAVY_CLIENTS as usize],
     failed: AtomicU64,
     rejected_keys: Mutex<Vec<Bytes>>,
 }
@@ -103,7 +104,11 @@ async fn overload(run: &mut Run, scenario: Scenario) -> Result<(), Violation> {
     for arrivals in watches {
         check_watch(&samples, Duration::ZERO, &arrivals.lock().expect("a panic ends the run"))?;
     }
-    let rate = outcomes.served.load(Ordering::Relaxed) / (DURATION - ONSET).as_secs();
+    let served = outcomes.served.each_ref().map(|count| count.load(Ordering::Relaxed));
+    let total: u64 = served.iter().sum();
+    let has_half_share = |count: &u64| total <= 2 * HEAVY_CLIENTS * count;
+    require(served.iter().all(has_half_share), || format!("the heavy clients got unequal shares: {served:?}"))?;
+    let rate = total / (DURATION - ONSET).as_secs();
     require(CAPACITY * 7 / 10 <= rate, || format!("the useful throughput is {rate} per second"))?;
     let failed = outcomes.failed.load(Ordering::Relaxed);
     require((0 < failed) == scenario.has_bandwidth_limit, || format!("{failed} heavy requests failed"))
@@ -120,7 +125,8 @@ fn flood(run: &Run, scenario: Scenario) -> Arc<Outcomes> {
         tokio::spawn(async move {
             tokio::time::sleep(Duration::from_micros(number * 1_000_000 / rate)).await;
             let Err(status) = client.call(Some(put.clone()), DEADLINE).await else {
-                outcomes.served.fetch_add((ONSET..DURATION).contains(&(now() - start)).into(), Ordering::Relaxed);
+                let served = &outcomes.served[(number % HEAVY_CLIENTS) as usize];
+                served.fetch_add((ONSET..DURATION).contains(&(now() - start)).into(), Ordering::Relaxed);
                 return;
             };
             outcomes.failed.fetch_add(1, Ordering::Relaxed);
