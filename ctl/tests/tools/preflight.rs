@@ -138,6 +138,8 @@ fn other_kinds_of_settings_are_recognized() {
         ("etcd-arg: [name=a]", 1, "found no setting"),
         ("--force-new-cluster", 1, "Verdict: blocked"),
         ("--log-outputs /absent/log", 0, "does not start without it"),
+        ("/etcd-entrypoint.sh --name a", 1, "no command that runs etcd"),
+        ("set -ea\nETCD_MAX_WALS=x\netcd --name a", 1, "cannot follow `set -a`"),
         ("etcd --name $HOST", 1, "$HOST is not known"),
         ("docker run -v a:b etcd --name a", 1, "container runtime"),
         ("etcd --config-file /absent", 1, "Verdict: incomplete"),

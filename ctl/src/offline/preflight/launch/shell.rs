@@ -17,6 +17,10 @@ pub(super) fn read(launch: &mut Launch, script: &str) -> Result<(), Finding> {
         if matches!(words[0].as_str(), "." | "source" | "if" | "case" | "for" | "while") {
             return Err(unknown(format!("cannot follow `{}` in a script", words[0])));
         }
+        let exports_all = |word: &String| word == "allexport" || word.starts_with('-') && word.contains('a');
+        if words[0] == "set" && words.iter().any(exports_all) {
+            return Err(unknown("cannot follow `set -a` in a script"));
+        }
         let lookup = |name: &str| locals.get(name).cloned().or_else(|| (name == "@").then(String::new));
         if first_argument(&words).is_some() {
             let is_operator = |word: &&String| word.trim_start_matches(['1', '2']).starts_with(['>', '<', '|', '&']);
@@ -97,6 +101,7 @@ pub(super) fn first_argument(words: &[String]) -> Option<usize> {
     let is_etcd = |at: usize| {
         name(at).split(['-', '_', '.']).next().is_some_and(|stem| matches!(stem, "etcd" | "detcd"))
             && !words[at].contains('=')
+            && !words[at].ends_with(".sh")
     };
     let start = words.iter().position(|word| assignment(word).is_none())?;
     if words[start].starts_with('-') {
