@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests the files in deploy/, DNS discovery, and the commands in docs/deploy.md, which lists each part's requirements.
+# Tests the files in deploy/, DNS discovery, and the commands in the manual. README.md lists each part's requirements.
 #   run.sh DIRECTORY_WITH_PROGRAMS [part…]
 # Each part runs in its own network, mount and PID namespaces, so it can use the default ports and leaves nothing
 # behind.
@@ -8,11 +8,11 @@ set -euo pipefail
 here=$(dirname "$(realpath "$0")")
 fail() { echo "$*" >&2; exit 1; }
 
-[ $# -gt 0 ] || fail "usage: $0 DIRECTORY_WITH_PROGRAMS [systemd container kubernetes srv manual srv-etcd apiserver kubeadm release chart chart-pods chart-crds]"
+[ $# -gt 0 ] || fail "usage: $0 DIRECTORY_WITH_PROGRAMS [systemd container kubernetes srv manual commands srv-etcd apiserver kubeadm release chart chart-pods chart-crds]"
 BUILT=$(realpath "$1")
 shift
 if [ $# = 0 ]; then
-    set -- systemd container kubernetes srv manual ${ETCD:+srv-etcd}
+    set -- systemd container kubernetes srv manual commands ${ETCD:+srv-etcd}
     if hash helm kube-apiserver 2>/dev/null; then
         set -- "$@" chart ${CRDS:+chart-crds}
     else
