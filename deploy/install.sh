@@ -13,7 +13,7 @@ mkdir -p "$target/bin" "$target/lib/systemd/system" "$share/detcd" "$share/man/m
 install -s --strip-program="${CROSS:-}strip" "$built/detcd" "$built/detcdctl" "$built/detcdutl" "$target/bin"
 install -m 644 "$here/detcd.yaml" "$here/../LICENSE" "$share/detcd"
 for file in "$here"/monitoring/*; do
-    case $file in *.test.yml) ;; *) install -D -m 644 -t "$share/detcd/monitoring" "$file" ;; esac
+    case $file in *.test.yml | *.md) ;; *) install -D -m 644 -t "$share/detcd/monitoring" "$file" ;; esac
 done
 sed "s|@PREFIX@/bin/detcd|\"$(printf %s "$prefix" | sed 's/[&|]/\\&/g')/bin/detcd\"|" "$here/detcd.service" >"$target/lib/systemd/system/detcd.service"
 
