@@ -15,6 +15,7 @@ import (
 	"path/filepath"
 	"syscall"
 
+	"detcd.io/conformance/internal/machine"
 	"detcd.io/conformance/internal/process"
 )
 
@@ -35,13 +36,14 @@ var drills = map[string]drill{
 	"proxy":      proxyDrill,
 	"recipes":    recipesDrill,
 	"sick":       sickMemberDrill,
+	"soak":       soakDrill,
 	"upstream":   upstreamDrill,
 	"robustness": robustnessDrill,
 }
 
 func main() {
 	if len(os.Args) < 2 || drills[os.Args[1]] == nil {
-		fmt.Fprintln(os.Stderr, "usage: drill upgrade|alerts|backup|leases|memory|overload|preflight|proxy|recipes|sick|upstream|robustness -detcd PATH [-only NAME] [-keep]")
+		fmt.Fprintln(os.Stderr, "usage: drill upgrade|alerts|backup|leases|memory|overload|preflight|proxy|recipes|sick|soak|upstream|robustness -detcd PATH [-only NAME] [-keep]")
 		os.Exit(2)
 	}
 	if err := run(os.Args[1], os.Args[2:]); err != nil {
@@ -70,6 +72,12 @@ func run(name string, args []string) (err error) {
 	defer process.KillAll()
 	if cfg.etcd, err = buildEtcd(ctx, ".", "etcd"); err != nil {
 		return err
+	}
+	// This follows the build, which may need the network.
+	if name == "soak" {
+		if err := machine.Isolate(); err != nil {
+			return err
+		}
 	}
 	if cfg.dir, err = os.MkdirTemp("", "detcd-drill-"); err != nil {
 		return err

@@ -67,7 +67,7 @@ func Run(ctx context.Context, binaries pair.Binaries, dir string, options Option
 	if err := errors.Join(os.MkdirAll(dir, 0o700), link(cmp.Or(d.Previous, current), binaries.Detcd)); err != nil {
 		return err
 	}
-	start := startS3
+	start := StartS3
 	if d.Storage == "azurite" {
 		start, d.url = startAzurite, "az://archive/drill"
 	}

@@ -17,8 +17,8 @@ import (
 const identities = `{"identities": [{"name": "drill", "actions": ["Admin", "Read", "Write", "List"],
 	"credentials": [{"accessKey": "drill", "secretKey": "drill-secret"}]}]}`
 
-// startS3 runs SeaweedFS on loopback with the bucket "archive", and points this process's environment at it.
-func startS3(ctx context.Context, dir string) (stop func(), err error) {
+// StartS3 runs SeaweedFS on loopback with the bucket "archive", and points this process's environment at it.
+func StartS3(ctx context.Context, dir string) (stop func(), err error) {
 	addresses, err := process.Ports(8)
 	if err != nil {
 		return nil, err

@@ -25,6 +25,7 @@ type Authority struct {
 	dir         string
 	key         *ecdsa.PrivateKey
 	certificate *x509.Certificate
+	addresses   []net.IP
 
 	mu       sync.Mutex
 	serial   int64
@@ -35,8 +36,8 @@ type Authority struct {
 // New creates a CA and a server certificate for localhost in dir.
 func New(dir string) (*Authority, error) { return NewLasting(dir, defaultLifetime) }
 
-// NewLasting is like New, but the certificates expire after lifetime.
-func NewLasting(dir string, lifetime time.Duration) (*Authority, error) {
+// NewLasting is like New, but the certificates expire after lifetime, and also cover the addresses.
+func NewLasting(dir string, lifetime time.Duration, addresses ...net.IP) (*Authority, error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
 	}
@@ -44,7 +45,7 @@ func NewLasting(dir string, lifetime time.Duration) (*Authority, error) {
 	if err != nil {
 		return nil, err
 	}
-	a := &Authority{dir: dir, key: key, lifetime: lifetime, clients: map[string]*tls.Config{}}
+	a := &Authority{dir: dir, key: key, addresses: addresses, lifetime: lifetime, clients: map[string]*tls.Config{}}
 	template := a.template("the conformance tests")
 	template.IsCA, template.BasicConstraintsValid, template.KeyUsage = true, true, x509.KeyUsageCertSign
 	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
@@ -131,7 +132,7 @@ func (a *Authority) issue(name string) ([]byte, *ecdsa.PrivateKey, error) {
 	template := a.template(name)
 	template.KeyUsage = x509.KeyUsageDigitalSignature
 	template.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth}
-	template.IPAddresses, template.DNSNames = []net.IP{net.IPv4(127, 0, 0, 1)}, []string{"localhost"}
+	template.IPAddresses, template.DNSNames = append([]net.IP{net.IPv4(127, 0, 0, 1)}, a.addresses...), []string{"localhost"}
 	der, err := x509.CreateCertificate(rand.Reader, template, a.certificate, key.Public(), a.key)
 	return der, key, err
 }
