@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::thread::{self, JoinHandle, available_parallelism};
+use std::time::Duration;
 
 use detcd_io::blocking::Readers;
 use futures_util::FutureExt as _;
@@ -20,6 +21,10 @@ use tokio::runtime::{Builder, Handle, Runtime};
 
 use super::monitor_timer::MonitorTimer;
 use super::scope::{self, Scope};
+
+/// A [blocked read](detcd_io::blocking) moves its worker to another thread. The allocator keeps megabytes of freed
+/// memory for each former worker until that thread exits, and no purge can reach them.
+const IDLE_THREAD_TIMEOUT: Duration = Duration::from_millis(20);
 
 thread_local! {
     static IS_WORKER: Cell<bool> = const { Cell::new(false) };
@@ -90,6 +95,7 @@ impl Workers {
         let (scope, readers) = (Scope::current(), Readers::new(count));
         let runtime = Builder::new_multi_thread()
             .worker_threads(count)
+            .thread_keep_alive(IDLE_THREAD_TIMEOUT)
             .on_thread_start(move || {
                 IS_WORKER.set(true);
                 readers.register_thread();
@@ -169,8 +175,7 @@ fn run_monitor(workers: &Handle, activity: &Activity) {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::mpsc;
-    use std::time::Duration;
+    use std::sync::{Barrier, mpsc};
 
     use super::*;
 
@@ -188,5 +193,25 @@ mod tests {
             sender.send(())
         });
         assert_eq!(workers.block_on(blocking).unwrap(), Ok(()));
+    }
+
+    /// The pool wakes its idle threads in turn, so a long timeout would never expire.
+    #[test]
+    fn threads_of_a_burst_exit_although_occasional_reads_still_block() {
+        const BURST: usize = 16;
+        thread_local!(static UNTIL_EXIT: Cell<Option<Arc<Barrier>>> = const { Cell::new(None) });
+        let (workers, burst) = (Workers::start().unwrap(), Arc::new(Barrier::new(BURST + 1)));
+        for burst in std::iter::repeat_n(Arc::clone(&burst), BURST) {
+            workers.spawn(async move {
+                tokio::task::block_in_place(|| burst.wait());
+                UNTIL_EXIT.set(Some(burst));
+            });
+        }
+        burst.wait();
+        assert!((0..300).any(|_| {
+            thread::sleep(Duration::from_millis(100));
+            workers.spawn(async { tokio::task::block_in_place(|| ()) });
+            Arc::strong_count(&burst) <= BURST / 2
+        }));
     }
 }
