@@ -29,13 +29,13 @@ const LEASE_AFTER_REFUSAL: Duration = Duration::from_millis(60);
 const SLOTS_PER_TICK: u32 = 4;
 
 /// Schedules one member's early pre-votes. Times are measured from any fixed point.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct Failover {
     tick: Duration,
     schedule: Option<Schedule>,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 struct Schedule {
     /// The term of the leader that refused.
     term: Term,

@@ -9,10 +9,10 @@
 //!
 //! Suggested reading order:
 //! - `world`: states and actions
-//! - `shell`: the execution of effects
-//! - `promise`: the invariants, checked after every step
+//! - `effects`: the execution of effects
+//! - `invariants`: the invariants, checked after every step
 //! - `starts`: initial states and bounds
-//! - `sound`: the engine upholds the invariants
+//! - `safety`: the engine upholds the invariants
 //! - `mutants`: an engine with an injected bug does not
 #![allow(clippy::disallowed_types, reason = "searches report their duration; the engine gets no clock")]
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]

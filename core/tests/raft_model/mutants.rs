@@ -161,3 +161,9 @@ fn detects_early_apply_of_an_uncommitted_entry_or_a_membership_change() {
 
 /// Two removals that leave the first of three voters alone.
 const LEAVE_ONE: [Change; 2] = [Change::Remove(MemberId(3)), Change::Remove(MemberId(2))];
+
+#[test]
+fn detects_stale_read_after_a_fast_failover() {
+    let bounds = Bounds { refusals: 1, early_elections: 1, reads: 1, ..Bounds::default() };
+    assert_detected(Mutant::ReadWithoutQuorum, Invariant::FreshReads, starts::with_leader(3, bounds).with_pre_vote());
+}

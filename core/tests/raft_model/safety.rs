@@ -53,6 +53,16 @@ fn section_5_4_2_older_terms_commit_with_current_term() {
 }
 
 #[test]
+fn fast_failover_is_safe_while_the_leader_is_alive() {
+    let one = Bounds { refusals: 1, early_elections: 1, ..Bounds::default() };
+    let rivals = Bounds { refusals: 2, early_elections: 2, ..one };
+    let cluster = |bounds| starts::with_leader(3, bounds).with_pre_vote().without_empty_appends();
+    check_model(cluster(Bounds { proposals: 1, ..one }), &[CLIENT_ENTRY, LATER_LEADER]);
+    check_model(cluster(Bounds { reads: 1, ..one }), &[LATER_LEADER]);
+    check_model(cluster(rivals).with_partition(0, 2), &[LATER_LEADER]);
+}
+
+#[test]
 fn member_that_lost_its_log_returns_safely_after_a_barrier() {
     let bounds = Bounds { elections: 1, proposals: 1, log_losses: 1, ..Bounds::default() };
     check_model(starts::with_leader(3, bounds).without_empty_appends(), &[CLIENT_ENTRY, LATER_LEADER, REJOINED]);

@@ -3,13 +3,15 @@
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use detcd_core::ids::{MemberId, Ticket};
 use detcd_core::integrity::{Barrier, PastVotes};
+use detcd_core::raft::failover::Failover;
 use detcd_core::raft::progress::{Progress, ProgressState, SnapshotState};
 use detcd_core::raft::role::{Leader, Role};
-use detcd_core::raft::{Change, Config, EntryKind, Input, LogPosition, Message, Raft, Restored, Timer};
+use detcd_core::raft::{Change, Config, Effect, EntryKind, Input, LogPosition, Message, Raft, Restored, Timer};
 use detcd_tests::disk::Disk;
 use stateright::{Model, Property};
 
@@ -35,6 +37,8 @@ pub(crate) const REJOINED: &str = "a member returned after losing its log";
 /// The payload of the entry that a member without a log waits for.
 const BARRIER: &[u8] = b"barrier";
 
+const TICK: Duration = Duration::from_millis(100);
+
 /// How often each action may occur. Other actions are bounded by the ones that cause them.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]
 pub(crate) struct Bounds {
@@ -49,6 +53,8 @@ pub(crate) struct Bounds {
     pub(crate) transfers: u8,
     pub(crate) trims: u8,
     pub(crate) snapshot_losses: u8,
+    pub(crate) refusals: u8,
+    pub(crate) early_elections: u8,
     /// At most one.
     pub(crate) log_losses: u8,
 }
@@ -111,6 +117,7 @@ pub(crate) struct Packet {
 pub(crate) struct Member {
     pub(crate) raft: Raft,
     pub(crate) disk: Disk,
+    failover: Failover,
     /// The state machine's pending task.
     pub(super) task: Option<Task>,
 }
@@ -159,6 +166,10 @@ pub(crate) enum Action {
     Crash(usize, usize),
     /// A member's election timeout expires.
     Elect(usize),
+    /// A follower's reconnect to its leader is refused, although the leader may be alive.
+    Refuse(usize),
+    /// That follower's early pre-vote is due.
+    ElectEarly(usize),
     /// A leader's heartbeat is due.
     Heartbeat(usize),
     /// A leader checks its quorum.
@@ -236,7 +247,7 @@ impl Model for Cluster {
             let disk = Disk::new(restored);
             let mut raft = Raft::restore(config, restored.clone()).unwrap();
             raft.apply_before_sync(self.applies_before_sync);
-            world.members.push(Arc::new(Member { raft, disk, task: None }));
+            world.members.push(Arc::new(Member { raft, disk, failover: Failover::new(TICK), task: None }));
         }
         for at in 0..self.disks.len() {
             world.start(at);
@@ -311,6 +322,8 @@ impl World {
                 self.remaining.elections -= 1;
                 self.step(at, Input::Expired(Timer::Election));
             }
+            Action::Refuse(at) => self.refuse(at)?,
+            Action::ElectEarly(at) => self.elect_early(at)?,
             Action::Heartbeat(at) => {
                 self.remaining.heartbeats -= 1;
                 self.step(at, Input::Expired(Timer::Heartbeat));
@@ -363,7 +376,7 @@ impl World {
     }
 
     fn actions_of(&self, at: usize, actions: &mut Vec<Action>) {
-        let Member { raft, disk, task } = &*self.members[at];
+        let Member { raft, disk, task, .. } = &*self.members[at];
         let unsynced = disk.unsynced();
         if task.is_some() {
             actions.push(Action::RunTask(at));
@@ -377,6 +390,8 @@ impl World {
         if 0 < self.remaining.crashes {
             actions.extend((0..=unsynced).map(|survive| Action::Crash(at, survive)));
         }
+        actions.extend((0 < self.remaining.refusals).then_some(Action::Refuse(at)));
+        actions.extend((0 < self.remaining.early_elections).then_some(Action::ElectEarly(at)));
         if 0 < self.remaining.log_losses {
             actions.push(Action::LoseLog(at));
         }
@@ -412,8 +427,26 @@ impl World {
         }
     }
 
+    fn refuse(&mut self, at: usize) -> Option<()> {
+        let leader = self.members[at].raft.leader()?;
+        self.remaining.refusals -= 1;
+        self.run(at, |it, effects| it.failover.on_refused(&mut it.raft, leader, Duration::ZERO, effects));
+        Some(())
+    }
+
+    fn elect_early(&mut self, at: usize) -> Option<()> {
+        // A tick covers the slots of all voters.
+        let now = self.members[at].failover.deadline()? + TICK;
+        self.remaining.early_elections -= 1;
+        self.run(at, |it, effects| it.failover.poll(&mut it.raft, now, effects));
+        Some(())
+    }
+
     fn deliver(&mut self, packet: &Packet) {
         let at = index_of(packet.to);
+        if self.members[at].failover.deadline().is_some() {
+            self.run(at, |it, effects| it.failover.on_message(&mut it.raft, packet.from, &packet.message, effects));
+        }
         self.step(at, Input::Received { from: packet.from, message: packet.message.clone() });
     }
 
@@ -424,7 +457,7 @@ impl World {
         let restored = disk.restored();
         let mut raft = Raft::restore(config, restored).unwrap();
         raft.apply_before_sync(self.applies_before_sync);
-        self.members[at] = Arc::new(Member { raft, disk, task: None });
+        self.members[at] = Arc::new(Member { raft, disk, failover: Failover::new(TICK), task: None });
         self.start(at);
     }
 
@@ -463,12 +496,16 @@ impl World {
     /// Processes one input and its immediate consequences: applying a batch, expiring a leader lease, and persisting a
     /// commit-only write.
     pub(super) fn step(&mut self, at: usize, input: Input) {
+        self.run(at, |member, effects| member.raft.step(input, effects));
+    }
+
+    fn run<T>(&mut self, at: usize, call: impl FnOnce(&mut Member, &mut Vec<Effect>) -> T) {
         if self.violated.is_some() {
             return;
         }
         let mut effects = Vec::new();
-        let raft = &mut Arc::make_mut(&mut self.members[at]).raft;
-        if catch_unwind(AssertUnwindSafe(|| raft.step(input, &mut effects))).is_err() {
+        let member = Arc::make_mut(&mut self.members[at]);
+        if catch_unwind(AssertUnwindSafe(|| call(member, &mut effects))).is_err() {
             self.violated = Some(Invariant::NoAssertionFails);
             return;
         }
