@@ -26,11 +26,19 @@ attacked() {
     archive) echo server/backup/src/{format,inspect,replay,tables}.rs core/src/backup/{catalog,segment}.rs ;;
     snapshot) echo io/src/peer/{snapshot_head,snapshot_receiver}.rs io/src/bbolt/{page,read}.rs io/src/boot/import/source.rs io/src/workers/install_snapshot.rs ;;
     wal) echo io/src/wal/{decoder,entry,record,recover,repair}.rs io/src/codec/wire.rs ;;
+    rows) echo io/src/store/checked ;;
+    pages) echo io/src/store/{lmdb/pages,meta}.rs ;;
+    index) echo io/src/store/index_file.rs core/src/mvcc/index/packed.rs ;;
+    reports) echo server/services/src/auto_cluster/wire.rs ;;
+    hpack) echo server/node/src/grpc/{authority,header_table}.rs ;;
+    certificates) echo server/common/src/tls/x509 ;;
+    proxy) echo server/proxy/src/net/{namespace,wire}.rs ;;
     *) echo "no target $1" >&2 && return 2 ;;
   esac
 }
 
-[ $# -gt 0 ] || set -- apply archive bbolt boot config json peer requests snap snapshot wal
+# shellcheck disable=SC2046
+[ $# -gt 0 ] || set -- $(ls seeds)
 host=$(rustc -vV | sed -n 's/^host: //p')
 tools=$(rustc +nightly --print sysroot)/lib/rustlib/$host/bin
 # Fuzzers' own functions and tests are not what is attacked.

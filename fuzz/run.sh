@@ -10,6 +10,9 @@ seconds=$2
 mkdir -p "corpus/$target" "artifacts/$target"
 dict=()
 [ ! -f "dict/$target" ] || dict=(-dict="dict/$target")
-# shellcheck disable=SC2046
-exec cargo +nightly fuzz run "$target" "corpus/$target" "seeds/$target" $(golden "$target") -- \
-  -max_total_time="$seconds" -max_len=65536 -print_final_stats=1 "${dict[@]}"
+# shellcheck disable=SC2207
+inputs=("corpus/$target" "seeds/$target" $(golden "$target"))
+options=(-max_total_time="$seconds" -max_len=65536 -print_final_stats=1 "${dict[@]}")
+# FUZZERS is a directory of targets that are already built.
+[ -z "${FUZZERS:-}" ] || exec "$FUZZERS/$target" -artifact_prefix="artifacts/$target/" "${options[@]}" "${inputs[@]}"
+exec cargo +nightly fuzz run "$target" "${inputs[@]}" -- "${options[@]}"

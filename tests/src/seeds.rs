@@ -19,3 +19,20 @@ pub fn seeds(target: &str) -> Vec<(String, Vec<u8>)> {
     seeds.sort();
     seeds
 }
+
+/// Runs a target on its seeds, and on up to 200 variants of each. `run` returns whether its input was accepted.
+///
+/// # Panics
+/// If all inputs are accepted, or none is: the seeds would then test little.
+pub fn replay(target: &str, run: impl Fn(&[u8]) -> bool) {
+    let mut results = Vec::new();
+    for (_, seed) in seeds(target) {
+        results.push(run(&seed));
+        for bit in (0..8 * seed.len()).step_by((seed.len() / 25 + 1) | 1) {
+            let mut variant = seed.clone();
+            variant[bit / 8] ^= 1 << (bit % 8);
+            results.push(run(&variant));
+        }
+    }
+    assert!(results.contains(&true) && results.contains(&false), "{target}: every result is {:?}", results.first());
+}

@@ -3,6 +3,9 @@
 //! The file is only a cache. If anything is wrong with it, all rows are scanned instead. Apply continues while it is
 //! written, but no sweep may run. The format is in `docs/reference/store-format.md`.
 
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
+
 use std::io::{self, ErrorKind};
 use std::ops::Bound;
 use std::path::{Path, PathBuf};

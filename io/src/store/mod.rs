@@ -24,6 +24,8 @@ mod cursor;
 pub mod database;
 pub mod export;
 pub mod export_stream;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
 pub mod hash;
 pub mod health;
 pub mod history;

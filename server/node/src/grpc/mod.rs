@@ -6,6 +6,8 @@ pub(crate) mod compression;
 pub(crate) mod connections;
 pub(crate) mod deadline;
 mod encoded_path;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod header_fuzz;
 mod header_table;
 mod input;
 pub(crate) mod request_reader;

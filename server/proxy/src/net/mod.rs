@@ -14,6 +14,8 @@ mod account;
 mod cluster;
 mod dial;
 mod flags;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
 mod gateway;
 mod grpc;
 mod monitor;

@@ -14,6 +14,9 @@ mod leader;
 mod readiness;
 mod wire;
 
+#[cfg(any(test, fuzzing))]
+pub use wire::fuzz;
+
 use std::io;
 use std::ops::Range;
 use std::path::Path;

@@ -2,6 +2,9 @@
 //!
 //! A report's tag also covers the request with its nonce, so a recorded report cannot be replayed.
 
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
+
 use std::io;
 
 use bytes::Bytes;

@@ -177,7 +177,7 @@ fn check_usable(certificate: &Certificate, now: i64) -> Result<(), ChainError> {
 }
 
 /// The checks that need the whole chain, from the leaf to the root.
-fn check_chain(chain: &[&Certificate], usage: Usage) -> Result<(), ChainError> {
+pub(super) fn check_chain(chain: &[&Certificate], usage: Usage) -> Result<(), ChainError> {
     let (required, label): (&[u8], _) = match usage {
         Usage::Server => (&[0x2B, 6, 1, 5, 5, 7, 3, 1], "serverAuth"),
         Usage::Client => (&[0x2B, 6, 1, 5, 5, 7, 3, 2], "clientAuth"),

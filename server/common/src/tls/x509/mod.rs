@@ -15,6 +15,8 @@ pub mod certificate;
 pub mod chain;
 mod constraints;
 mod extensions;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
 mod names;
 mod policies;
 pub(super) mod reader;
