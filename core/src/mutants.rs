@@ -198,6 +198,15 @@ std::thread_local! {
     static INJECTED: Cell<Option<Mutant>> = const { Cell::new(None) };
 }
 
+/// The name of a mutant that is enabled on all threads of a real member.
+#[cfg(mutants)]
+pub static PROCESS_MUTANT: std::sync::OnceLock<alloc::string::String> = std::sync::OnceLock::new();
+
+#[cfg(mutants)]
+pub fn is_process_mutant(name: &str) -> bool {
+    PROCESS_MUTANT.get().is_some_and(|enabled| enabled == name)
+}
+
 /// Sets or clears this thread's mutant. Returns the previous one.
 #[cfg(mutants)]
 pub fn inject(mutant: Option<Mutant>) -> Option<Mutant> {
@@ -214,14 +223,16 @@ pub fn is_injected(mutant: Mutant) -> bool {
 macro_rules! mutated {
     ($mutant:ident) => {{
         #[cfg(mutants)]
-        let mutated = $crate::mutants::is_injected($crate::mutants::Mutant::$mutant);
+        let mutated = $crate::mutants::is_injected($crate::mutants::Mutant::$mutant)
+            || $crate::mutants::is_process_mutant(stringify!($mutant));
         #[cfg(not(mutants))]
         let mutated = false;
         mutated
     }};
     ($config:expr, $mutant:ident) => {{
         #[cfg(mutants)]
-        let mutated = $config.mutant == Some($crate::mutants::RaftMutant::$mutant);
+        let mutated = $config.mutant == Some($crate::mutants::RaftMutant::$mutant)
+            || $crate::mutants::is_process_mutant(stringify!($mutant));
         #[cfg(not(mutants))]
         let mutated = false;
         mutated

@@ -7,6 +7,9 @@
 #[cfg(mutants)]
 use std::cell::Cell;
 
+#[cfg(mutants)]
+pub use detcd_core::mutants::{PROCESS_MUTANT, is_process_mutant};
+
 /// An injected bug.
 #[cfg(mutants)]
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
@@ -238,7 +241,8 @@ pub(crate) fn mutate_membership_writes(
 macro_rules! __mutated {
     ($mutant:ident) => {{
         #[cfg(mutants)]
-        let mutated = $crate::mutants::is_injected($crate::mutants::Mutant::$mutant);
+        let mutated = $crate::mutants::is_injected($crate::mutants::Mutant::$mutant)
+            || $crate::mutants::is_process_mutant(stringify!($mutant));
         #[cfg(not(mutants))]
         let mutated = false;
         mutated

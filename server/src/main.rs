@@ -49,6 +49,8 @@ fn main() -> ExitCode {
         let _ = writeln!(std::io::stderr(), "{error}");
         return ExitCode::FAILURE;
     }
+    #[cfg(mutants)]
+    detcd_io::mutants::PROCESS_MUTANT.get_or_init(|| std::env::var("DETCD_MUTANT").unwrap_or_default());
     let args: Vec<OsString> = std::env::args_os().skip(1).collect();
     if args.first().is_some_and(|command| command == "test-cluster") {
         let flags = test_cluster::Flags::parse_from(&args);
