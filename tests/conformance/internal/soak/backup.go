@@ -16,6 +16,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
@@ -138,6 +139,8 @@ func (r *run) checkRestore(revision int64) error {
 }
 
 func (r *run) tool(ctx context.Context, name string, args ...string) (string, error) {
+	ctx, cancel := context.WithTimeout(ctx, 5*time.Minute)
+	defer cancel()
 	command := exec.CommandContext(ctx, filepath.Join(filepath.Dir(r.Detcd), name), args...)
 	command.Env = process.CleanEnv()
 	out, err := command.CombinedOutput()

@@ -18,6 +18,7 @@ const (
 	tolerated effect = iota
 	down
 	sick
+	destroyed
 )
 
 type fault struct {
@@ -47,8 +48,8 @@ var faults = []fault{
 	{name: "slow-disks", inject: injection.slowAllDisks, uses: "fsync", isGlobal: true},
 	{name: "frozen-disk", inject: injection.freeze, effect: sick, uses: "volume"},
 	{name: "full-disk", inject: injection.fill, effect: sick, uses: "volume", needsCurrent: true},
-	{name: "damage", inject: injection.damage, effect: down, uses: "process volume", needsUniformCluster: true},
-	{name: "lost-volume", inject: injection.wipe, effect: down, uses: "process volume", needsUniformCluster: true},
+	{name: "damage", inject: injection.damage, effect: destroyed, uses: "process volume", needsUniformCluster: true},
+	{name: "lost-volume", inject: injection.wipe, effect: destroyed, uses: "process volume", needsUniformCluster: true},
 	{name: "clock", inject: injection.skewClock, uses: "clock", needsCurrent: true},
 	{name: "bucket", inject: injection.breakBucket, uses: "bucket", isGlobal: true},
 	{name: "overload", inject: injection.overload, uses: "load", isGlobal: true, needsUniformCluster: true},

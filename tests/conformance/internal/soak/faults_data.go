@@ -36,16 +36,10 @@ func (s *server) remove(patterns ...string) (err error) {
 }
 
 func (i injection) wipe() error {
-	if !i.mayDestroy() {
-		return nil
-	}
 	return i.restart(i.target, false, func() error { return errors.Join(i.target.remove("*"), i.wait()) })
 }
 
 func (i injection) damage() error {
-	if !i.mayDestroy() {
-		return nil
-	}
 	pattern := draw(i, "lmdb/data.mdb", "lmdb/data.mdb", "wal/*.wal", "wal/*.wal", "key-index", "snap/*.snap")
 	corrupt := func() error {
 		paths := i.target.files("member/" + pattern)
@@ -63,7 +57,9 @@ func (i injection) damage() error {
 
 func (i injection) flipBits(path string) error {
 	file, err := os.OpenFile(path, os.O_RDWR, 0)
-	if err != nil {
+	if os.IsNotExist(err) {
+		return nil // a running member has purged it
+	} else if err != nil {
 		return err
 	}
 	defer file.Close()

@@ -48,7 +48,7 @@ func (r *run) hold(ctx context.Context, c *client) {
 		r.count("renewals")
 	}
 	if ctx.Err() == nil {
-		r.count("leases lost without a healthy quorum")
+		r.count("renewed leases lost")
 		if quorum := r.healthyQuorum(heldTTL); quorum != nil {
 			r.fail("lease: %x was lost, although %v were healthy", lease.ID, quorum)
 		}

@@ -118,6 +118,9 @@ func (r *run) inject(planned plannedFault) {
 		return
 	}
 	defer release()
+	if planned.effect == destroyed && !i.mayDestroy() {
+		return
+	}
 	if planned.effect >= down {
 		for _, target := range targets {
 			defer target.health.impair()()
