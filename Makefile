@@ -7,6 +7,8 @@ COMMIT ?= $(shell git describe --always --dirty 2>/dev/null)
 OPS ?= 2000
 SEEDS ?= 2
 TIME ?= 60
+HOURS ?= 1
+MINUTES ?= 10
 T ?= wal
 ROUNDS ?= 5
 CUTS ?= 10
@@ -41,6 +43,9 @@ PORTABLE = $(or $(CARGO_TARGET_DIR),target)/portable
 PREVIOUS ?= $(shell git describe --tags --abbrev=0 HEAD~ 2>/dev/null || echo HEAD~)
 PREVIOUS_PROGRAM = $(shell [ -f "$(PREVIOUS)" ] && realpath "$(PREVIOUS)")
 PREVIOUS_BUILD = $(dir $(RELEASE))previous
+BUILD_PREVIOUS = $(if $(PREVIOUS_PROGRAM),,./tests/conformance/previous.sh "$(PREVIOUS)" $(PREVIOUS_BUILD))
+WITH_PREVIOUS = -previous "$(or $(PREVIOUS_PROGRAM),$(PREVIOUS_BUILD)/quick/detcd)"
+IS_MIXED = $(filter-out 0,$(MIXED))
 # The report of `make bench`.
 BENCH_REPORT = $(or $(OUT),target/bench.md)
 
@@ -55,7 +60,9 @@ SIM_ALLOCATOR = MIMALLOC_PURGE_DELAY=-1
 SIM_PROFILE ?= $(shell [ "$(N)" -le 20 ] && echo sim-quick || echo campaign)
 # Parallel runs: one per CPU, or one in all when tracing.
 JOBS ?= $(if $(filter-out 0,$(TRACE)),1,$(shell getconf _NPROCESSORS_ONLN))
-SIM = $(SIM_ALLOCATOR) RUSTFLAGS="--cfg madsim" cargo run --profile $(SIM_PROFILE) --target-dir target/sim -p detcd-sim --bin detcd-sim --
+# With mutants compiled in but not enabled, one build serves all of CI.
+export SIM_CFG ?= --cfg madsim
+SIM = $(SIM_ALLOCATOR) RUSTFLAGS="$(SIM_CFG)" cargo run --profile $(SIM_PROFILE) --target-dir target/sim -p detcd-sim --bin detcd-sim --
 SIM_GUIDED = program="$$(./sim/guided.sh)" && $(SIM_ALLOCATOR) "$$program"
 SIM_MUTANTS = $(SIM_ALLOCATOR) RUSTFLAGS="--cfg madsim --cfg mutants --cfg verify" cargo run --profile campaign --target-dir target/sim-mutants -p detcd-sim --bin detcd-sim --
 
@@ -72,6 +79,7 @@ KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2
   backup-drill lease-drill sick-drill overload-drill preflight-drill recipes-drill bench-overload bench-sick proxy-drill alert-test alert-drill deploy-test install-test bench bench-kubernetes bench-smoke bench-startup same-answers second-opinion-mutants \
   second-opinion kills full-disks model-larger start-times explore programs bench-raft bench-sick
 .PHONY: release release-test release-check deny portable-test test-quick check-extras mutants-scripted memory-limit-test
+.PHONY: campaign campaign-test mutants-sample soak soak-mutants
 
 help:
 	@awk -F ':.*## ' '/^##@ / { printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } /^[a-z-]+:.*## / { printf "  %-18s %s\n", $$1, $$2 }' Makefile
@@ -135,8 +143,8 @@ portable-test: ## Test real members on the fallbacks for systems other than Linu
 	cargo test --workspace --exclude detcd-sim --features detcd-io/portable --test process -- kills lease watch maintenance compaction import snapshot leadership --skip disks::full --skip installed_snapshot
 
 release-check: ## Lint the release scripts and the GitHub workflow (needs mypy, shellcheck and actionlint)
-	mypy --strict --cache-dir target/mypy deploy/release tests/deploy/test_release.py tests/deploy/test_kubeadm.py tests/deploy/test_chart*.py tests/deploy/node/*.py
-	shellcheck deploy/*.sh deploy/release/*.sh deploy/release/debian/p* tests/deny.sh tests/rustc.sh tests/deploy/node/*.sh
+	mypy --strict --cache-dir target/mypy sim/campaign.py deploy/release tests/deploy/test_release.py tests/deploy/test_kubeadm.py tests/deploy/test_chart*.py tests/deploy/node/*.py
+	shellcheck deploy/*.sh deploy/release/*.sh deploy/release/debian/p* tests/deny.sh tests/rustc.sh sim/tests/mutants-sample.sh tests/deploy/node/*.sh
 	actionlint
 
 fix: ## Format, and apply the fixes that clippy suggests
@@ -150,9 +158,9 @@ sim: ## Simulate N seeds of a KIND from SEED (OVERRIDES, JOBS, REPORT, TRACE, HI
 	$(if $(MUTANT),$(SIM_MUTANTS) --mutant $(MUTANT),$(if $(GUIDED),$(SIM_GUIDED),$(SIM))) --kind $(KIND) --seed $(SEED) --count $(N) --jobs $(JOBS) --commit "$(COMMIT)" $(if $(OVERRIDES),--overrides $(OVERRIDES)) $(if $(filter-out 0,$(REPORT)),--report) $(if $(filter-out 0,$(TRACE)),--trace) $(if $(filter-out 0,$(TWICE)),--check-determinism) $(if $(HISTORY),--history $(HISTORY))
 
 sim-test: ## Run the simulator's tests and crash-point sweeps (SWEEP_STRIDE; ARGS: for cargo test)
-	RUSTFLAGS="--cfg madsim" cargo clippy --profile sim --target-dir target/sim -p detcd-sim --no-deps --all-targets -- -D warnings
-	RUSTFLAGS="--cfg madsim" RUSTDOCFLAGS="--cfg madsim -D warnings" cargo doc --profile sim --target-dir target/sim -p detcd-sim --no-deps --quiet
-	RUSTFLAGS="--cfg madsim" cargo test --profile sim --target-dir target/sim -p detcd-sim $(ARGS)
+	RUSTFLAGS="$(SIM_CFG)" cargo clippy --profile sim --target-dir target/sim -p detcd-sim --no-deps --all-targets -- -D warnings
+	RUSTFLAGS="$(SIM_CFG)" RUSTDOCFLAGS="$(SIM_CFG) -D warnings" cargo doc --profile sim --target-dir target/sim -p detcd-sim --no-deps --quiet
+	RUSTFLAGS="$(SIM_CFG)" cargo test --profile sim --target-dir target/sim -p detcd-sim $(ARGS)
 
 sim-coverage: ## Measure the line coverage of core in simulation (needs nightly)
 	./sim/tests/coverage.sh
@@ -160,8 +168,18 @@ sim-coverage: ## Measure the line coverage of core in simulation (needs nightly)
 report-check: ## Check the simulator's HTML report in a browser (needs Chromium)
 	./sim/tests/report-check.sh
 
-mutants: ## Search for the injected bugs of a KIND, and update the scoreboard
-	$(SIM_MUTANTS) --kind $(KIND) --commit "$(COMMIT)" --scoreboard docs/internals/scoreboard.md
+mutants: ## Search for the injected bugs of a KIND, and update the scoreboard (SEARCHES)
+	$(SIM_MUTANTS) --kind $(KIND) --commit "$(COMMIT)" --jobs $(JOBS) $(if $(SEARCHES),--searches $(SEARCHES)) --scoreboard docs/internals/scoreboard.md
+
+mutants-sample: SIM_CFG = --cfg madsim --cfg mutants
+mutants-sample: ## Search for nine injected bugs, chosen by SEED
+	./sim/tests/mutants-sample.sh $(SEED) env $(SIM)
+
+campaign: ## Run fresh seeds, mutants and fuzzers for HOURS in total; resumes (JOBS, ONLY; needs nightly and cargo-fuzz)
+	$(SIM_ALLOCATOR) python3 -B sim/campaign.py --hours $(HOURS) --jobs $(JOBS) --only '$(ONLY)' $(ARGS)
+
+campaign-test: ## Test the campaign's scheduler
+	PYTHONPATH=sim python3 -B -m unittest discover sim/tests
 
 mutants-scripted: ## Check that the failover, repair, recovery, backup, liveness and overload scenarios detect their injected bugs
 	RUSTFLAGS="--cfg madsim --cfg mutants" cargo test --profile sim-quick --target-dir target/sim-mutants -p detcd-sim --test scenarios -- --nocapture refused_redial without_a_barrier broken_recovery broken_backup broken_availability broken_shedding
@@ -226,6 +244,14 @@ corpus: ## Regenerate the golden files that etcd writes
 
 ##@ Test real processes
 
+soak: build ## Inject overlapping faults for MINUTES (SEED, ONLY, ARGS; MIXED=1: with etcd and PREVIOUS; needs root and weed)
+	$(if $(IS_MIXED),$(BUILD_PREVIOUS))
+	cd tests/conformance && go run ./cmd/drill soak -detcd $(RELEASE)/detcd -seed $(SEED) -duration $(MINUTES)m -only '$(ONLY)' $(if $(IS_MIXED),$(WITH_PREVIOUS)) $(ARGS)
+
+soak-mutants: ## Check that the soak test fails on binaries with an injected bug
+	$(if $(PREBUILT),@true,RUSTFLAGS="--cfg mutants" cargo build --release --target-dir target/mutants -p detcd-ctl -p detcd-server)
+	./tests/conformance/soak-mutants.sh $(abspath $(or $(PREBUILT),target/mutants/release))/detcd
+
 crash-test: ## Kill a loaded member KILLS times
 	KILLS=$(KILLS) cargo test -p detcd-server --test process kills_under_load -- --nocapture
 
@@ -251,8 +277,8 @@ backup-drill: build ## Kill the uploader ROUNDS times, lose all data and restore
 	cd tests/conformance && go run ./cmd/drill backup -detcd $(RELEASE)/detcd -kills $(ROUNDS) $(if $(ONLY),-only $(ONLY)) -previous "$(PREVIOUS_PROGRAM)"
 
 upgrade-drill: build ## Upgrade from etcd and the PREVIOUS detcd under load, and roll back (ONLY)
-	$(if $(PREVIOUS_PROGRAM),,./tests/conformance/previous.sh "$(PREVIOUS)" $(PREVIOUS_BUILD))
-	cd tests/conformance && go run ./cmd/drill upgrade -detcd $(RELEASE)/detcd -previous "$(or $(PREVIOUS_PROGRAM),$(PREVIOUS_BUILD)/quick/detcd)" $(if $(ONLY),-only $(ONLY))
+	$(BUILD_PREVIOUS)
+	cd tests/conformance && go run ./cmd/drill upgrade -detcd $(RELEASE)/detcd $(WITH_PREVIOUS) $(if $(ONLY),-only $(ONLY))
 
 lease-drill: build ## Renew many leases through restarts, slow disks and slow links, beside etcd (ONLY, ARGS)
 	cd tests/conformance && go run ./cmd/drill leases -detcd $(RELEASE)/detcd $(if $(ONLY),-only $(ONLY)) $(ARGS)

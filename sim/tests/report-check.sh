@@ -35,7 +35,7 @@ for kind in cluster engine; do
 done
 
 # With BROKEN_PAGES set, this test writes reports that contain a violation.
-BROKEN_PAGES="$PWD/target/sim/broken" RUSTFLAGS="--cfg madsim" cargo test --quiet --profile sim --target-dir target/sim -p detcd-sim --test scenarios report::page_is_well_formed
+BROKEN_PAGES="$PWD/target/sim/broken" RUSTFLAGS="${SIM_CFG:---cfg madsim}" cargo test --quiet --profile sim --target-dir target/sim -p detcd-sim --test scenarios report::page_is_well_formed
 for kind in cluster engine; do
   check "target/sim/broken/$kind.html" "[1-9][0-9]*"
 done

@@ -20,13 +20,15 @@ pub(crate) struct Arguments {
     pub(crate) lines: TraceOutput,
     pub(crate) check_determinism: bool,
     pub(crate) scoreboard: Option<PathBuf>,
+    pub(crate) searches: Option<u64>,
+    pub(crate) lists_mutants: bool,
     pub(crate) ledger: Option<PathBuf>,
     pub(crate) spec: RunSpec,
     pub(crate) artifacts: Artifacts,
 }
 
 /// Each flag's name, value placeholder and help text.
-const FLAGS: [(&str, &str, &str); 19] = [
+const FLAGS: [(&str, &str, &str); 21] = [
     ("--kind", "KIND", "engine: one member without gRPC (fastest); server: one full server (default);"),
     ("", "", "cluster: several members; services: several full servers; users: with authentication"),
     ("", "", "auto: automatic membership; swarm: all features and faults, drawn independently"),
@@ -42,6 +44,8 @@ const FLAGS: [(&str, &str, &str); 19] = [
     ("--only-broken", "", "write histories and reports only for runs that violate an invariant"),
     ("--mutant", "NAME", "inject this bug into the runs (needs a build with --cfg mutants)"),
     ("--scoreboard", "FILE", "search for every mutant, or --mutant, and write the table (needs --cfg mutants)"),
+    ("--searches", "N", "with --scoreboard, the number of searches per mutant (default: 5)"),
+    ("--list-mutants", "", "print the mutants that this kind of run must detect, and exit"),
     ("--ledger", "FILE", "append the campaign to this file: commit, kind, seeds, verdict"),
     ("--commit", "HASH", "commit to record in reports, histories, the scoreboard and the ledger"),
     ("--help", "", "print this help"),
@@ -78,6 +82,8 @@ pub(crate) fn parse(args: &[String]) -> Result<Arguments, String> {
         lines: TraceOutput::Discard,
         check_determinism: false,
         scoreboard: None,
+        searches: None,
+        lists_mutants: false,
         ledger: None,
         spec: RunSpec { kind: Kind::Server, overrides: Overrides::none(), mutant: None, commit: String::new() },
         artifacts: Artifacts::default(),
@@ -94,6 +100,8 @@ pub(crate) fn parse(args: &[String]) -> Result<Arguments, String> {
             "--check-determinism" => arguments.check_determinism = true,
             "--mutant" => arguments.spec.mutant = Some(parse_mutant(value()?)?),
             "--scoreboard" => arguments.scoreboard = Some(PathBuf::from(value()?)),
+            "--searches" => arguments.searches = Some(number(value()?)?.max(1)),
+            "--list-mutants" => arguments.lists_mutants = true,
             "--ledger" => arguments.ledger = Some(PathBuf::from(value()?)),
             "--commit" => value()?.clone_into(&mut arguments.spec.commit),
             // `--less` is the flag's name in earlier releases.
@@ -147,6 +155,7 @@ impl Arguments {
         reject_if(is_traced && artifacts.report, "--trace and --report are mutually exclusive")?;
         let has_output = artifacts.report || artifacts.history.is_some();
         reject_if(artifacts.only_on_failure && !has_output, "--only-broken needs --history or --report")?;
+        reject_if(self.searches.is_some() && scoreboard.is_none(), "--searches needs --scoreboard")?;
         if ledger.is_some() {
             self.validate_ledger()?;
         }

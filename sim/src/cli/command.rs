@@ -49,6 +49,10 @@ pub fn main() -> ExitCode {
 
 /// Runs the scoreboard or a campaign. Returns whether it passed.
 fn dispatch(args: &Arguments) -> io::Result<bool> {
+    if args.lists_mutants {
+        crate::mutants::names(Some(args.spec.kind)).iter().for_each(|name| print_line(name));
+        return Ok(true);
+    }
     match &args.scoreboard {
         #[cfg(mutants)]
         Some(path) => crate::cli::scoreboard::score(args, path),

@@ -18,7 +18,7 @@ use crate::scenario::options::{Kind, Options};
 /// Number of seeds after which a mutant counts as not found.
 const SEEDS_MAX: u64 = 2_000;
 
-/// Number of searches per mutant, and the distance between their first seeds.
+/// Default number of searches per mutant, and the distance between their first seeds.
 const SEARCHES: u64 = 5;
 const SEARCH_SEED_STRIDE: u64 = 1_000_000;
 
@@ -34,27 +34,28 @@ struct SearchResults {
     detections: Vec<Detection>,
     /// Maximum number of seeds per search.
     seeds_max: u64,
+    searches: u64,
 }
 
 impl SearchResults {
-    fn run(mutant: Mutant, kind: Kind, first: u64, seeds_max: u64, jobs: u64) -> Self {
-        let first_seeds = (0..SEARCHES).map(|index| first.wrapping_add(index * SEARCH_SEED_STRIDE));
+    fn run(mutant: Mutant, kind: Kind, first: u64, seeds_max: u64, searches: u64, jobs: u64) -> Self {
+        let first_seeds = (0..searches).map(|index| first.wrapping_add(index * SEARCH_SEED_STRIDE));
         let detections = first_seeds.filter_map(|first| search(mutant, kind, first, seeds_max, jobs)).collect();
-        Self { detections, seeds_max }
+        Self { detections, seeds_max, searches }
     }
 
     /// Whether every search detected the mutant.
     fn is_always_detected(&self) -> bool {
-        self.detections.len() as u64 == SEARCHES
+        self.detections.len() as u64 == self.searches
     }
 
     /// Formats the table cells: seeds (median, minimum and maximum), the detecting oracles, and the median virtual
     /// time.
     fn row(&self) -> String {
-        let Self { detections, seeds_max } = self;
-        let missed = SEARCHES - detections.len() as u64;
-        if detections.is_empty() || SEARCHES / 2 < missed {
-            return format!("not found in {seeds_max}, {missed} times of {SEARCHES} | | ");
+        let Self { ref detections, seeds_max, searches } = *self;
+        let missed = searches - detections.len() as u64;
+        if detections.is_empty() || searches / 2 < missed {
+            return format!("not found in {seeds_max}, {missed} times of {searches} | | ");
         }
         let sorted = |field: fn(&Detection) -> u64| {
             let mut numbers: Vec<u64> = detections.iter().map(field).collect();
@@ -63,7 +64,7 @@ impl SearchResults {
         };
         let (seeds, seconds) = (sorted(|detection| detection.seeds), sorted(|detection| detection.seconds));
         // Searches that found nothing count as longer than all others.
-        let median = SEARCHES as usize / 2;
+        let median = (searches as usize - 1) / 2;
         let maximum = if missed > 0 { format!("not in {seeds_max}") } else { seeds[seeds.len() - 1].to_string() };
         let mut invariants: Vec<(usize, &str)> = Vec::new();
         for Detection { invariant, .. } in detections {
@@ -74,7 +75,8 @@ impl SearchResults {
         }
         invariants.sort_by_key(|(occurrences, _)| std::cmp::Reverse(*occurrences));
         let invariants: Vec<&str> = invariants.into_iter().map(|(_, invariant)| invariant).collect();
-        format!("{} ({} to {maximum}) | {} | {} s", seeds[median], seeds[0], invariants.join(", "), seconds[median])
+        let range = if searches == 1 { String::new() } else { format!(" ({} to {maximum})", seeds[0]) };
+        format!("{}{range} | {} | {} s", seeds[median], invariants.join(", "), seconds[median])
     }
 }
 
@@ -91,7 +93,7 @@ pub(crate) fn score(args: &Arguments, scoreboard: &Path) -> io::Result<bool> {
     let (mut found, mut missed) = (0, 0);
     for (mutant, description) in mutants_for(kind).iter().filter(|(mutant, _)| only.is_none_or(|only| only == *mutant))
     {
-        let results = SearchResults::run(*mutant, kind, args.seed, count, args.jobs);
+        let results = SearchResults::run(*mutant, kind, args.seed, count, args.searches.unwrap_or(SEARCHES), args.jobs);
         missed += u64::from(!results.is_always_detected());
         found += u64::from(results.is_always_detected());
         let row = format!("| `{}` | {description} | {} | {commit} |", mutant.name(), results.row());

@@ -28,7 +28,7 @@ fn simulated_clusters_keep_their_invariants() {
     let output = cargo
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap())
         .env_remove("CARGO_ENCODED_RUSTFLAGS")
-        .env("RUSTFLAGS", "--cfg madsim")
+        .env("RUSTFLAGS", setting("SIM_CFG", "--cfg madsim"))
         .args(["run", "--package", "detcd-sim", "--profile", &setting("SIM_PROFILE", "sim-quick"), "--target-dir"])
         .arg(Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("sim"))
         .args(["--", "--kind", &setting("SIM_KIND", "cluster"), "--seed", &setting("SIM_SEED", "1")])

@@ -1,0 +1,270 @@
+"""Divides a campaign's time among simulator seeds, mutants and fuzz targets. `make campaign` runs it.
+
+Each finished job is a line in the commit's ledger. The next job and the summary follow from that ledger alone, so an
+interrupted campaign loses only its running jobs.
+"""
+
+import argparse
+import dataclasses
+import fcntl
+import hashlib
+import json
+import os
+import re
+import secrets
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterable
+from pathlib import Path
+
+# The relative time of each track. The time of a finished track goes to the others.
+SHARES = {"swarm": 30, "liveness": 10, "kinds": 10, "scenarios": 5, "mutants": 15, "fuzz": 30}
+KINDS = ["engine", "cluster", "users", "services", "auto", "server"]
+# The test of each scenario, and the variable for its number of seeds.
+SCENARIOS = {
+    "liveness": ("sick_minority", "LIVENESS"),
+    "overload": ("overload_costs", "OVERLOAD"),
+    "backup": ("backup_keeps", "BACKUPS"),
+    "recovery": ("recovery_loses", "RECOVERIES"),
+}
+# The tests that inject their own mutants.
+SCRIPTED = ["refused_redial", "without_a_barrier", "broken_recovery", "broken_backup", "broken_availability", "broken_shedding"]
+SEEDS_PER_JOB = 30
+FUZZ_SECONDS = 30
+# The hardest mutants take about a tenth of this.
+MUTANT_SEEDS_MAX = 6000
+JOB_TIMEOUT_SECONDS = 1800
+
+
+@dataclasses.dataclass
+class Job:
+    track: str
+    name: str
+    seed: int
+    seconds: float = 0
+    # Seeds, or fuzz inputs.
+    count: int = 0
+    virtual_seconds: int = 0
+    unreached: list[str] | None = None
+    is_found: bool = False
+    is_failed: bool = False
+
+    @property
+    def log(self) -> str:
+        return f"{self.track}-{self.name}-{self.seed}.log"
+
+    def command(self, directory: Path) -> list[str]:
+        simulator, scenarios = str(directory / "detcd-sim"), str(directory / "scenarios")
+        seeds = ["--seed", str(self.seed), "--count", str(SEEDS_PER_JOB)]
+        if self.track == "fuzz":
+            return ["env", f"FUZZERS={directory / 'fuzzers'}", "fuzz/run.sh", self.name, str(FUZZ_SECONDS)]
+        if self.name in SCRIPTED:
+            return [scenarios, self.name]
+        if self.track == "mutants":
+            kind, mutant = self.name.split(".")
+            return [simulator, "--kind", kind, "--mutant", mutant, "--searches", "1", "--scoreboard", os.devnull, *seeds]
+        if self.name in SCENARIOS:
+            test, variable = SCENARIOS[self.name]
+            return ["env", f"SEED={self.seed}", f"{variable}={SEEDS_PER_JOB}", scenarios, test]
+        return [simulator, "--kind", self.name, "--check-determinism", *seeds]
+
+    def finish(self, status: int, output: str) -> None:
+        """A job passes only if its output shows that it ran. A test filter that matches nothing also exits with 0."""
+
+        def number(pattern: str) -> int:
+            match = re.search(pattern, output, re.MULTILINE)
+            return int(match[1]) if match else 0
+
+        self.count = SEEDS_PER_JOB
+        if self.track == "fuzz":
+            self.count = number(r"number_of_executed_units: (\d+)")
+            self.is_failed = status != 0 or self.count == 0
+        elif self.track == "mutants" and self.name not in SCRIPTED:
+            self.count = number(r"\| (\d+) \|") or SEEDS_PER_JOB
+            self.is_found = "1 found, 0 missed" in output
+            self.is_failed = not self.is_found and "0 found, 1 missed" not in output
+        else:
+            self.is_failed = status != 0 or number(r"(\d+) passed") == 0
+            self.virtual_seconds = number(r"^(\d+) virtual seconds and")
+            if marks := re.search(r"not reached: \[(.*)\]", output):
+                self.unreached = re.findall(r"\w+", marks[1])
+            if self.name in SCRIPTED:
+                self.count, self.is_found = 0, not self.is_failed
+
+
+@dataclasses.dataclass
+class Campaign:
+    # The names within each track.
+    plan: dict[str, list[str]]
+    done: list[Job]
+
+    def jobs(self, track: str, name: str | None = None) -> list[Job]:
+        return [job for job in self.done if job.track == track and name in (None, job.name)]
+
+    def is_missed(self, mutant: str) -> bool:
+        jobs = self.jobs("mutants", mutant)
+        return not any(job.is_found for job in jobs) and sum(job.count for job in jobs) >= MUTANT_SEEDS_MAX
+
+    def next_job(self, running: list[Job]) -> Job | None:
+        """Picks what has had the least of its share of the time."""
+
+        def spent(track: str, name: str | None = None) -> float:
+            started = [job for job in running if job.track == track and name in (None, job.name)]
+            return seconds(self.jobs(track, name)) + FUZZ_SECONDS * len(started)
+
+        def is_open(track: str, name: str) -> bool:
+            # A fuzzer would only find the same failure again.
+            is_over = any(job.is_found or job.is_failed for job in self.jobs(track, name)) or self.is_missed(name)
+            return track not in ("mutants", "fuzz") or not is_over
+
+        for track in sorted(self.plan, key=lambda track: spent(track) / SHARES[track]):
+            if names := [name for name in self.plan[track] if is_open(track, name)]:
+                return Job(track, min(names, key=lambda name: spent(track, name)), secrets.randbits(48))
+        return None
+
+    def failures(self) -> list[str]:
+        missed = [f"{name} was not found in {MUTANT_SEEDS_MAX:,} seeds" for name in self.plan.get("mutants", []) if self.is_missed(name)]
+        return [job.log for job in self.done if job.is_failed] + missed
+
+    def summary(self, commit: str) -> str:
+        lines = [f"# Campaign of {commit}", "", f"Core-hours: {seconds(self.done) / 3600:.2f}", ""]
+        lines += ["| Run | Core-minutes | Seeds or inputs | Simulated hours |", "|---|--:|--:|--:|"]
+        for track in SHARES:
+            names = sorted({*self.plan.get(track, []), *(job.name for job in self.jobs(track))})
+            groups = {f"fuzz {name}" if track == "fuzz" else name: self.jobs(track, name) for name in names}
+            for label, jobs in ({track: self.jobs(track)} if track == "mutants" else groups).items():
+                hours = sum(job.virtual_seconds for job in jobs) / 3600
+                simulated = f"{hours:.1f}" if hours else "-"
+                lines.append(f"| {label} | {seconds(jobs) / 60:.1f} | {sum(job.count for job in jobs):,} | {simulated} |")
+        unreached = [set(job.unreached) for job in self.done if job.unreached is not None]
+        found = {job.name for job in self.done if job.is_found}
+        lines += ["", f"- Marks never reached: {listed(set.intersection(*unreached)) if unreached else 'not measured'}"]
+        lines.append(f"- Mutants found: {len(found - set(SCRIPTED))}, and those of {len(found & set(SCRIPTED))} scripted scenarios")
+        if "mutants" in self.plan:
+            lines.append(f"- Mutants not found yet: {listed(set(self.plan['mutants']) - found)}")
+        return "\n".join([*lines, f"- Failures: {listed(self.failures())}", ""])
+
+
+def seconds(jobs: list[Job]) -> float:
+    return sum(job.seconds for job in jobs)
+
+
+def listed(names: Iterable[str]) -> str:
+    return ", ".join(sorted(names)) or "none"
+
+
+def output_of(*command: str) -> str:
+    return subprocess.check_output(command, text=True, errors="replace").strip()
+
+
+def current_commit() -> str:
+    """With a hash of the uncommitted changes, so that one ledger never covers two versions."""
+    changes = output_of("git", "diff", "HEAD")
+    suffix = "-" + hashlib.sha256(changes.encode()).hexdigest()[:8] if changes else ""
+    return output_of("git", "rev-parse", "--short=8", "HEAD") + suffix
+
+
+def build(directory: Path, tracks: list[str], profile: str) -> dict[str, list[str]]:
+    """Copies the programs, so that later edits and builds do not change a running campaign. Returns its plan."""
+    plan = {"swarm": ["swarm"], "liveness": ["liveness"], "kinds": KINDS, "scenarios": list(SCENARIOS)[1:]}
+    if "fuzz" in tracks:
+        if not shutil.which("cargo-fuzz"):
+            sys.exit("fuzzing needs nightly and `cargo install --locked cargo-fuzz`; ONLY selects other tracks")
+        output_of("cargo", "+nightly", "fuzz", "build", "--target-dir", "fuzz/target")
+        plan["fuzz"] = sorted(path.stem for path in Path("fuzz/fuzz_targets").iterdir())
+        (directory / "fuzzers").mkdir(exist_ok=True)
+        for name in plan["fuzz"]:
+            shutil.copy(next(Path("fuzz/target").glob(f"*/release/{name}")), directory / "fuzzers")
+    if tracks != ["fuzz"]:
+        cargo = "cargo build -p detcd-sim --bins --test scenarios --target-dir target/sim --message-format json-render-diagnostics"
+        messages = output_of("env", "RUSTFLAGS=--cfg madsim --cfg mutants", *cargo.split(), "--profile", profile)
+        for message in map(json.loads, messages.splitlines()):
+            if message.get("executable"):
+                shutil.copy(message["executable"], directory / message["target"]["name"])
+        lists = {kind: output_of(str(directory / "detcd-sim"), "--kind", kind, "--list-mutants") for kind in KINDS if kind != "server"}
+        plan["mutants"] = [f"{kind}.{name}" for kind, names in lists.items() for name in names.split()] + SCRIPTED
+    return {track: plan[track] for track in tracks}
+
+
+def read_ledger(path: Path) -> list[Job]:
+    """Drops a last line that a crash has torn."""
+    text = path.read_text()
+    complete = text[: text.rfind("\n") + 1]
+    os.truncate(path, len(complete))
+    return [Job(**json.loads(line)) for line in complete.splitlines()]
+
+
+def run(campaign: Campaign, directory: Path, core_seconds: float, cores: int) -> None:
+    running: dict[subprocess.Popen[bytes], tuple[Job, float]] = {}
+    try:
+        while True:
+            has_capacity = len(running) < cores and seconds(campaign.done) < core_seconds
+            if has_capacity and (job := campaign.next_job([job for job, _ in running.values()])):
+                with (directory / job.log).open("w") as log:
+                    print(shlex.join(job.command(directory)), file=log, flush=True)
+                    # In its own session, a job does not see Ctrl-C, which would count as its failure.
+                    process = subprocess.Popen(job.command(directory), stdout=log, stderr=log, start_new_session=True)
+                running[process] = (job, time.monotonic())
+            if not running:
+                return
+            time.sleep(0.05)
+            for process, (job, started) in list(running.items()):
+                job.seconds = time.monotonic() - started
+                if job.seconds > JOB_TIMEOUT_SECONDS:
+                    process.kill()
+                if process.poll() is not None:
+                    del running[process]
+                    record(job, process.returncode, directory)
+                    campaign.done.append(job)
+    finally:
+        for process in running:
+            process.kill()
+
+
+def record(job: Job, status: int, directory: Path) -> None:
+    log = directory / job.log
+    job.finish(status, log.read_text(errors="replace"))
+    with (directory / "ledger.jsonl").open("a") as ledger:
+        print(json.dumps(dataclasses.asdict(job)), file=ledger)
+    print(f"{job.track} {job.name}: {job.seconds:.0f} s" + (f", FAILED with status {status}: {log}" if job.is_failed else ""), flush=True)
+    if not job.is_failed:
+        log.unlink()
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--hours", type=float, required=True, help="the total for this commit, including earlier runs")
+    parser.add_argument("--jobs", type=int, default=1)
+    parser.add_argument("--only", default="", help=f"a comma-separated list of {', '.join(SHARES)}")
+    parser.add_argument("--profile", default="campaign")
+    args = parser.parse_args()
+    tracks = args.only.lower().replace(",", " ").split() or list(SHARES)
+    if unknown := set(tracks) - set(SHARES):
+        parser.error(f"unknown track {listed(unknown)}: use {listed(SHARES)}")
+    if not (args.hours > 0 and args.jobs > 0):
+        parser.error("--hours and --jobs must be positive")
+    commit = current_commit()
+    directory = Path("target/campaigns", commit).absolute()
+    directory.mkdir(parents=True, exist_ok=True)
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, lambda *_: sys.exit("interrupted; the same command resumes"))
+    with (directory / "ledger.jsonl").open("a") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            sys.exit(f"another campaign is running in {directory}")
+        campaign = Campaign(build(directory, tracks, args.profile), read_ledger(directory / "ledger.jsonl"))
+        try:
+            run(campaign, directory, args.hours * 3600 * args.jobs, args.jobs)
+        finally:
+            (directory / "summary.md").write_text(campaign.summary(commit))
+            print(f"{campaign.summary(commit)}\nThe summary, the seeds and the logs of failures are in {directory}")
+    return 1 if campaign.failures() else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,47 @@
+"""Tests the campaign's scheduling, verdicts and ledger."""
+
+import tempfile
+import unittest
+from pathlib import Path
+
+from campaign import Campaign, read_ledger, run, seconds
+
+
+def play(campaign, jobs, status, output):
+    for _ in range(jobs):
+        if job := campaign.next_job([]):
+            job.seconds = 1 if job.track == "swarm" else 5
+            job.finish(status, output)
+            campaign.done.append(job)
+    return campaign
+
+
+class CampaignTest(unittest.TestCase):
+    def test_time_follows_the_shares_whatever_a_job_takes(self):
+        campaign = play(Campaign({"swarm": ["swarm"], "liveness": ["liveness"]}, []), 160, 0, "30 passed")
+        self.assertEqual([seconds(campaign.jobs(track)) for track in campaign.plan], [150, 50])
+
+    def test_job_that_ran_nothing_fails(self):
+        for track, name in [("liveness", "liveness"), ("fuzz", "wal"), ("mutants", "engine.Bug"), ("mutants", "broken_backup")]:
+            self.assertTrue(play(Campaign({track: [name]}, []), 1, 0, "test result: ok. 0 passed").failures(), name)
+
+    def test_mutant_is_searched_until_it_is_found_or_missed(self):
+        found = play(Campaign({"mutants": ["engine.Bug"]}, []), 9, 0, "| `Bug` | x | 7 | Watch |\n1 found, 0 missed")
+        self.assertEqual(([job.count for job in found.done], found.failures()), ([7], []))
+        missed = play(Campaign({"mutants": ["engine.Bug"]}, []), 199, 1, "0 found, 1 missed")
+        self.assertEqual(missed.failures(), [])
+        self.assertIn("engine.Bug was not found", play(missed, 1, 1, "0 found, 1 missed").summary("c"))
+
+    def test_resumed_campaign_keeps_failures_and_marks_despite_a_torn_line(self):
+        with tempfile.TemporaryDirectory() as name:
+            simulator, ledger = Path(name, "detcd-sim"), Path(name, "ledger.jsonl")
+            for marks, status in [("A, B", 1), ("B, C", 0)]:
+                simulator.write_text(f"#!/bin/sh\necho 'not reached: [{marks}] 29 passed'; exit {status}")
+                simulator.chmod(0o700)
+                with ledger.open("a") as file:
+                    file.write('{"track": "sw')
+                campaign = Campaign({"swarm": ["swarm"]}, read_ledger(ledger))
+                run(campaign, Path(name), seconds(campaign.done) + 1e-6, 1)
+            self.assertEqual([job.is_failed for job in read_ledger(ledger)], [True, False])
+            self.assertEqual(campaign.failures(), [path.name for path in Path(name).glob("*.log")])
+            self.assertIn("never reached: B\n", campaign.summary("c"))
