@@ -179,7 +179,7 @@ campaign: ## Run fresh seeds, mutants and fuzzers for HOURS in total; resumes (J
 	$(SIM_ALLOCATOR) python3 -B sim/campaign.py --hours $(HOURS) --jobs $(JOBS) --only '$(ONLY)' $(ARGS)
 
 campaign-test: ## Test the campaign's scheduler
-	PYTHONPATH=sim python3 -B -m unittest discover sim/tests
+	PYTHONPATH=sim python3 -B -m unittest discover --buffer sim/tests
 
 mutants-scripted: ## Check that the failover, repair, recovery, backup, liveness and overload scenarios detect their injected bugs
 	RUSTFLAGS="--cfg madsim --cfg mutants" cargo test --profile sim-quick --target-dir target/sim-mutants -p detcd-sim --test scenarios -- --nocapture refused_redial without_a_barrier broken_recovery broken_backup broken_availability broken_shedding
