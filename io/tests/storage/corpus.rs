@@ -241,7 +241,7 @@ fn corpus_wals_read_as_in_etcd() {
 }
 
 /// The case in which etcd truncates the WAL at a corrupt length field and continues without the acknowledged entries
-/// after it (`rotten-end` in docs/reference/compatibility.md).
+/// after it (`corrupt-tail` in docs/reference/compatibility.md).
 const CORRUPT_LENGTH_CASE: &str = "huge-length";
 
 #[test]

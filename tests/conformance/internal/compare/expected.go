@@ -7,7 +7,7 @@ import (
 	"detcd.io/conformance/internal/script"
 )
 
-// Expected is an intentional difference. Its name is a row of docs/reference/compatibility.md.
+// Expected is an intentional difference. Its name is a row of docs/reference/compatibility.md, which gives the reason.
 // A test keeps the two in sync.
 type Expected struct {
 	Name    string
