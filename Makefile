@@ -7,6 +7,8 @@ COMMIT ?= $(shell git describe --always --dirty 2>/dev/null)
 OPS ?= 2000
 SEEDS ?= 2
 TIME ?= 60
+# Per mutant. `mutants-sample` draws only from single searches.
+SEARCHES ?= 1
 HOURS ?= 1
 MINUTES ?= 10
 T ?= wal
@@ -169,7 +171,7 @@ report-check: ## Check the simulator's HTML report in a browser (needs Chromium)
 	./sim/tests/report-check.sh
 
 mutants: ## Search for the injected bugs of a KIND, and update the scoreboard (SEARCHES)
-	$(SIM_MUTANTS) --kind $(KIND) --commit "$(COMMIT)" --jobs $(JOBS) $(if $(SEARCHES),--searches $(SEARCHES)) --scoreboard docs/internals/scoreboard.md
+	$(SIM_MUTANTS) --kind $(KIND) --commit "$(COMMIT)" --jobs $(JOBS) --searches $(SEARCHES) --scoreboard docs/internals/scoreboard.md
 
 mutants-sample: SIM_CFG = --cfg madsim --cfg mutants
 mutants-sample: ## Search for nine injected bugs, chosen by SEED
