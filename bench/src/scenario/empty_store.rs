@@ -69,6 +69,8 @@ impl ScenarioRunner<'_> {
             }
             Scenario::Grant => self.grant(kind).await,
             Scenario::Users => self.users(kind).await,
+            Scenario::Features if kind == Kind::Detcd => self.features().await,
+            Scenario::Features => Ok(vec![f64::NAN; scenario.metrics().len()]),
             Scenario::TlsPut => self.over_tls(kind, Workload::Put).await,
             Scenario::TlsRange => self.over_tls(kind, Workload::LinearizableRange).await,
             Scenario::ToolPuts | Scenario::ToolRestore if !self.has_tools(kind) => {

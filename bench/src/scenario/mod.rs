@@ -3,7 +3,7 @@
 //! A *scenario* runs a server under a specific load and reports several metrics: many watchers, leases, a large store,
 //! or requests under background load.
 //!
-//! - [`empty_store`], [`security`], [`full_store`], [`population`], [`tools`], [`cluster`]: the scenarios.
+//! - [`empty_store`], [`overhead`], [`full_store`], [`population`], [`tools`], [`cluster`]: the scenarios.
 //! - [`runner`]: the runner and its shared state (datasets built once per server, etcd's capacity).
 //! - [`markdown`]: the section of the report.
 //!
@@ -15,10 +15,10 @@ pub mod dataset;
 pub mod empty_store;
 pub mod full_store;
 pub mod markdown;
+pub mod overhead;
 pub mod population;
 pub mod process;
 pub mod runner;
-pub mod security;
 pub mod tools;
 
 use crate::table::rows::{Bound, Size};
@@ -38,6 +38,8 @@ pub enum Scenario {
     Grant,
     /// Authenticated requests compared with anonymous ones.
     Users,
+    /// Puts with an audit log or a continuous backup, compared with puts without.
+    Features,
     TlsPut,
     /// Linearizable reads over TLS.
     TlsRange,
@@ -182,6 +184,11 @@ const USERS: &[Metric] = &[
     metric("CPU µs/range, with users", 1),
     at_most(1.1, "CPU/range, with / without", 2),
 ];
+const FEATURES: &[Metric] = &[
+    metric("CPU µs/put, without either", 1),
+    metric("CPU/put, with an audit log / without", 2),
+    metric("CPU/put, with a backup / without", 2),
+];
 const TLS_PUT: &[Metric] =
     &[metric("puts/s", 0), metric("p50 ms", 2), metric("p99 ms", 2), at_most_of_etcd(0.45, "CPU µs/put", 1), GENERATOR];
 const TLS_RANGE: &[Metric] =
@@ -252,13 +259,14 @@ const CLUSTER_CATCH_UP: &[Metric] = &[
 
 impl Scenario {
     /// All scenarios, in report order.
-    pub const ALL: [Self; 33] = [
+    pub const ALL: [Self; 34] = [
         Self::FanoutPrefix,
         Self::FanoutKeys,
         Self::WatchLatency,
         Self::KeepAlive,
         Self::Grant,
         Self::Users,
+        Self::Features,
         Self::TlsPut,
         Self::TlsRange,
         Self::JsonPut,
@@ -297,6 +305,7 @@ impl Scenario {
             Self::KeepAlive => "lease keep-alive",
             Self::Grant => "lease grant",
             Self::Users => "users",
+            Self::Features => "audit log and backup",
             Self::TlsPut => "put over TLS",
             Self::TlsRange => "range over TLS",
             Self::JsonPut => "put in JSON",
@@ -346,6 +355,7 @@ impl Scenario {
             Self::KeepAlive => KEEP_ALIVE,
             Self::Grant => GRANT,
             Self::Users => USERS,
+            Self::Features => FEATURES,
             Self::TlsPut => TLS_PUT,
             Self::TlsRange => TLS_RANGE,
             Self::JsonPut => JSON_PUT,

@@ -1,4 +1,4 @@
-//! Scenarios that measure the overhead of authentication and TLS.
+//! Scenarios that measure the overhead of authentication, TLS, the audit log and continuous backup.
 
 use std::time::Duration;
 
@@ -7,12 +7,13 @@ use super::process::Meter;
 use super::runner::{ScenarioError, ScenarioRunner};
 use crate::load::{Access, KeyOrder, Plan, Report, Shape, Span, WindowEdge, Workload, run_as, users};
 use crate::table::measure::VALUE_BYTES;
+use crate::table::node_config::NodeConfig;
 use crate::table::server::{Kind, Server};
 
 /// One write workload and one read workload.
 const WORKLOADS: [Workload; 2] = [Workload::Put, Workload::LinearizableRange];
 
-/// How long each of the two compared servers is measured before switching to the other.
+/// How long each of the compared servers is measured before switching to the next.
 const TIME_SLICE: Duration = Duration::from_millis(200);
 
 /// Server CPU time and the number of requests it covers.
@@ -49,6 +50,36 @@ impl ScenarioRunner<'_> {
         let compare =
             |index: usize| [per_op(without[index]), per_op(with[index]), per_op(with[index]) / per_op(without[index])];
         Ok([compare(0), compare(1)].concat())
+    }
+
+    /// Alternates as [`Self::users`] does. The CPU time covers all slices, because uploads also run between them.
+    pub(super) async fn features(&self) -> Result<Vec<f64>, ScenarioError> {
+        let (parent, kind) = (&self.options.directory, Kind::Detcd);
+        let temp_dir = tempfile::tempdir_in(parent)?;
+        let directory = std::path::absolute(temp_dir.path())?;
+        let audit_log = vec![format!("--audit-log-outputs={}/audit.log", directory.display())];
+        let backup =
+            vec![format!("--backup-url=file://{}/archive", directory.display()), "--backup-interval=1s".into()];
+        self.sync_disks();
+        let mut sides = Vec::new();
+        for (name, flags) in [("plain", Vec::new()), ("audit", audit_log), ("backup", backup)] {
+            let mut config = NodeConfig::standalone(directory.join(name))?;
+            config.flags.extend(flags);
+            let mut server = Server::start_member(kind, self.program(kind), parent, &config)?;
+            server.wait_for_readyz().await?;
+            sides.push((Meter::start([server.cpu_clock()?])?, server, 0));
+        }
+        let slice = Span::Window { warm_up: TIME_SLICE / 4, measured: TIME_SLICE };
+        for _ in 0..self.options.measured.as_millis().div_ceil(TIME_SLICE.as_millis()) {
+            for (_, server, puts) in &mut sides {
+                *puts += self.measure_workload(server, &Access::default(), Workload::Put, slice).await?.0.completed;
+            }
+        }
+        let mut costs = Vec::new();
+        for (meter, _, puts) in &sides {
+            costs.push(micros(meter.read()?.server, *puts));
+        }
+        Ok(vec![costs[0], costs[1] / costs[0], costs[2] / costs[0]])
     }
 
     /// Measures one workload over TLS.
