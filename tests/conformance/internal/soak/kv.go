@@ -3,11 +3,13 @@ package soak
 import (
 	"context"
 	cryptorand "crypto/rand"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"strings"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"detcd.io/conformance/internal/soak/history"
@@ -140,5 +142,7 @@ func (r *run) actAsTenant(ctx context.Context, c *client) {
 	key := pick(keys...)
 	if _, err := c.Do(ctx, pick(clientv3.OpGet(key), clientv3.OpGet(key, clientv3.WithSerializable()), clientv3.OpDelete(key))); err == nil {
 		r.fail("permissions: %s had access to %s", c.name, key)
+	} else if errors.Is(err, rpctypes.ErrPermissionDenied) {
+		r.count("requests denied")
 	}
 }

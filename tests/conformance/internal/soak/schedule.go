@@ -126,6 +126,9 @@ func (r *run) inject(planned plannedFault) {
 			defer target.health.impair()()
 		}
 	}
+	if planned.effect == sick && (planned.uses == "fsync" || planned.uses == "volume") {
+		defer i.target.diskHealth.impair()()
+	}
 	// etcd does not route around a sick member.
 	if planned.effect == sick && r.isMixed() {
 		defer r.health.impair()()

@@ -24,6 +24,8 @@ type server struct {
 	// root has no other endpoint.
 	root   *client
 	health health
+	// diskHealth has only the faults of its disk.
+	diskHealth health
 	// isDamaged is set from the damage or loss of its files until the cluster has settled.
 	isDamaged atomic.Bool
 	pid       atomic.Int64
@@ -60,14 +62,15 @@ func (r *run) supervise(s *server) {
 	})
 }
 
-// checkExit permits an exit only after damage, and never a panic or a fatal signal.
+// checkExit permits an exit only after damage, and never a panic or a fatal signal. That includes etcd, which a
+// message from detcd could crash.
 func (r *run) checkExit(s *server) {
 	if s.process.Running() {
 		return
 	}
 	status, _ := s.process.Ended()
 	r.log("%s exited: %s", s, status)
-	if s.isCurrent && (!s.isDamaged.Load() || status != "exit status 1") {
+	if !s.isDamaged.Load() || status != "exit status 1" {
 		r.fail("crash: %s: %s\n%s", s, status, s.process.Tail())
 	}
 }
@@ -77,9 +80,13 @@ func (r *run) restart(s *server, isGraceful bool, whileDown func() error) error 
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
 	if r.checkExit(s); isGraceful && s.process.Running() {
-		// A process whose disk hangs cannot exit.
+		started := time.Now()
 		if status, err := s.process.Stop(); err != nil {
 			r.log("%s was killed, because it did not stop in time", s)
+			// A process whose disk hangs cannot exit.
+			if s.isCurrent && s.diskHealth.hasLasted(time.Since(started)) {
+				r.fail("shutdown: %s hung, although its disk was healthy\n%s", s, s.process.Tail())
+			}
 		} else if s.isCurrent && !s.isDamaged.Load() && status != "signal: terminated" && status != "exit status 0" {
 			r.fail("crash: %s, during its shutdown: %s\n%s", s, status, s.process.Tail())
 		}

@@ -15,7 +15,7 @@ import (
 
 // settle checks that the cluster recovers without an operator once it has no faults.
 func (r *run) settle() {
-	healed, seen := time.Now(), r.history.Seen()
+	healed, seen, counts := time.Now(), r.history.Seen(), r.currentCounts()
 	for _, s := range r.servers() {
 		r.eventually("recovery of "+s.name, func(ctx context.Context) error { return r.probe(ctx, s) })
 		r.eventually("data of "+s.name, func(ctx context.Context) error {
@@ -45,7 +45,23 @@ func (r *run) settle() {
 			r.check(member.remove("member.removed*", "member/corrupt.mdb", "member/repairs.json"))
 		}
 	}
+	r.eventually("progress of the clients", func(context.Context) error { return r.checkProgress(counts) })
 	r.checkGrowth()
+}
+
+// checkProgress fails until each workload has succeeded again. One that only gets errors would pass all its checks.
+func (r *run) checkProgress(before map[string]int) error {
+	workloads := []string{
+		"reads", "puts", "transactions", "watch responses", "leases abandoned", "writes under a lock", "requests denied",
+	}
+	if r.Leases > 0 {
+		workloads = append(workloads, "renewals")
+	}
+	now := r.currentCounts()
+	if stuck := slices.DeleteFunc(workloads, func(name string) bool { return now[name] > before[name] }); len(stuck) > 0 {
+		return fmt.Errorf("there were no %q", stuck)
+	}
+	return nil
 }
 
 // revealDamage makes a member read and rewrite its files. Latent damage would otherwise add to that of a later round.

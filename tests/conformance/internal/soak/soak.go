@@ -149,6 +149,12 @@ func (r *run) count(name string) {
 	r.counts[name]++
 }
 
+func (r *run) currentCounts() map[string]int {
+	r.mutex.Lock()
+	defer r.mutex.Unlock()
+	return maps.Clone(r.counts)
+}
+
 // repeat calls step in the background until the run ends.
 func (r *run) repeat(pause, timeout time.Duration, step func(context.Context)) {
 	r.tasks.Go(func() {
