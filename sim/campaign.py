@@ -33,6 +33,8 @@ SCENARIOS = {
 }
 # The tests that inject their own mutants.
 SCRIPTED = ["refused_redial", "without_a_barrier", "broken_recovery", "broken_backup", "broken_availability", "broken_shedding"]
+# What the simulator and the fuzzers are built from.
+CODE = ["Cargo.toml", "Cargo.lock", "core", "io", "proto", "server", "sim", "fuzz", "tests/src", ":!*.md"]
 SEEDS_PER_JOB = 30
 FUZZ_SECONDS = 30
 # The hardest mutants take about a tenth of this.
@@ -162,10 +164,13 @@ def output_of(*command: str) -> str:
 
 
 def current_commit() -> str:
-    """With a hash of the uncommitted changes, so that one ledger never covers two versions."""
-    changes = output_of("git", "diff", "HEAD")
+    """The last commit that changed the code, so that a change to the manual does not restart a campaign.
+
+    It has a hash of the uncommitted changes, so that one ledger never covers two versions.
+    """
+    changes = output_of("git", "diff", "HEAD", "--", *CODE)
     suffix = "-" + hashlib.sha256(changes.encode()).hexdigest()[:8] if changes else ""
-    return output_of("git", "rev-parse", "--short=8", "HEAD") + suffix
+    return output_of("git", "log", "-1", "--format=%h", "--abbrev=8", "--", *CODE) + suffix
 
 
 def build(directory: Path, tracks: list[str], profile: str) -> dict[str, list[str]]:
