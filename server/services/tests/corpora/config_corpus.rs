@@ -155,7 +155,7 @@ fn configuration_row(flag: &Flag) -> String {
         None => " (not in the file)".to_owned(),
     };
     let default = if flag.default.is_empty() { String::new() } else { format!("`{}`", flag.default) };
-    let cells = [format!("`--{}`", flag.name), flag.kind.value_name().to_owned(), default, effect + &key];
+    let cells = [format!("`--{}`", flag.name), default, effect + &key];
     format!("| {} |\n", cells.map(|cell| cell.replace('|', "\\|").replace('<', "&lt;")).join(" | "))
 }
 
@@ -167,7 +167,7 @@ fn configuration_reference_matches_the_flag_table() {
     for group in listed().map(|flag| flag.group) {
         if !groups.contains(&group) {
             groups.push(group);
-            page += &format!("\n## {}\n\n| Flag | Type | Default | Description |\n|---|---|---|---|\n", group.title());
+            page += &format!("\n## {}\n\n| Flag | Default | Description |\n|---|---|---|\n", group.title());
             page.extend(listed().filter(|flag| flag.group == group).map(configuration_row));
         }
     }
