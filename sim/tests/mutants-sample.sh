@@ -5,8 +5,8 @@ set -euo pipefail
 seed=$1
 shift
 candidates() {
-  awk -F '|' -v wanted="$1" 'BEGIN { kind = "engine" } /^## / { kind = "" }
-    match($0, /KIND=[a-z]+/) && !kind { kind = substr($0, RSTART + 5, RLENGTH - 5) }
+  awk -F '|' -v wanted="$1" '
+    match($0, /KIND=[a-z]+/) { kind = substr($0, RSTART + 5, RLENGTH - 5) }
     kind == wanted && $4 ~ /^ [0-9]+ $/ && $4 + 0 <= 20 { gsub(/[ `]/, "", $2); print $2 }' docs/internals/scoreboard.md |
     grep . || { echo "no candidates: run make mutants KIND=$1 SEARCHES=1" >&2 && return 1; }
 }

@@ -26,7 +26,6 @@ const SEARCH_SEED_STRIDE: u64 = 1_000_000;
 struct Detection {
     seeds: u64,
     invariant: String,
-    seconds: u64,
 }
 
 /// The results of all searches for one mutant.
@@ -49,20 +48,15 @@ impl SearchResults {
         self.detections.len() as u64 == self.searches
     }
 
-    /// Formats the table cells: seeds (median, minimum and maximum), the detecting oracles, and the median virtual
-    /// time.
+    /// Formats the table cells: seeds (median, minimum and maximum) and the detecting oracles.
     fn row(&self) -> String {
         let Self { ref detections, seeds_max, searches } = *self;
         let missed = searches - detections.len() as u64;
         if detections.is_empty() || searches / 2 < missed {
-            return format!("not found in {seeds_max}, {missed} times of {searches} | | ");
+            return format!("not found in {seeds_max}, {missed} times of {searches} | ");
         }
-        let sorted = |field: fn(&Detection) -> u64| {
-            let mut numbers: Vec<u64> = detections.iter().map(field).collect();
-            numbers.sort_unstable();
-            numbers
-        };
-        let (seeds, seconds) = (sorted(|detection| detection.seeds), sorted(|detection| detection.seconds));
+        let mut seeds: Vec<u64> = detections.iter().map(|detection| detection.seeds).collect();
+        seeds.sort_unstable();
         // Searches that found nothing count as longer than all others.
         let median = (searches as usize - 1) / 2;
         let maximum = if missed > 0 { format!("not in {seeds_max}") } else { seeds[seeds.len() - 1].to_string() };
@@ -76,7 +70,7 @@ impl SearchResults {
         invariants.sort_by_key(|(occurrences, _)| std::cmp::Reverse(*occurrences));
         let invariants: Vec<&str> = invariants.into_iter().map(|(_, invariant)| invariant).collect();
         let range = if searches == 1 { String::new() } else { format!(" ({} to {maximum})", seeds[0]) };
-        format!("{}{range} | {} | {} s", seeds[median], invariants.join(", "), seconds[median])
+        format!("{}{range} | {}", seeds[median], invariants.join(", "))
     }
 }
 
@@ -89,7 +83,7 @@ pub(crate) fn score(args: &Arguments, scoreboard: &Path) -> io::Result<bool> {
     let count = if args.count <= 1 { SEEDS_MAX } else { args.count };
     let commit = if args.spec.commit.is_empty() { UNKNOWN_COMMIT } else { &args.spec.commit };
     let only = args.spec.mutant.as_ref().map(|(mutant, _)| *mutant);
-    let mut board = ScoreboardPage::parse(&read_existing(scoreboard).map_err(cannot_write(scoreboard))?, kind);
+    let mut board = ScoreboardPage::parse(&read_existing(scoreboard).map_err(cannot_write(scoreboard))?);
     let (mut found, mut missed) = (0, 0);
     for (mutant, description) in mutants_for(kind).iter().filter(|(mutant, _)| only.is_none_or(|only| only == *mutant))
     {
@@ -98,8 +92,8 @@ pub(crate) fn score(args: &Arguments, scoreboard: &Path) -> io::Result<bool> {
         found += u64::from(results.is_always_detected());
         let row = format!("| `{}` | {description} | {} | {commit} |", mutant.name(), results.row());
         print_line(&row);
-        board.rows.insert(mutant.name(), row);
-        std::fs::write(scoreboard, board.render(kind, &mutants::names(Some(kind))))
+        board.insert(kind, row);
+        std::fs::write(scoreboard, board.render(|kind| mutants::names(Some(kind))))
             .map_err(cannot_write(scoreboard))?;
     }
     print_line(&format!("{found} found, {missed} missed"));
@@ -117,10 +111,8 @@ fn read_existing(scoreboard: &Path) -> io::Result<String> {
 /// Runs seeds in order until one violates an invariant.
 fn search(mutant: Mutant, kind: Kind, first: u64, count: u64, jobs: u64) -> Option<Detection> {
     let best: Mutex<Option<(u64, String)>> = Mutex::default();
-    let seconds = Mutex::new(0);
     for_each_seed_in_parallel(jobs, first, count, &|seed| {
         let verdict = run(&Options::draw(kind, seed), Some(mutant), TraceOutput::Discard);
-        *seconds.lock().expect("search lock poisoned") += verdict.seconds;
         let mut best = best.lock().expect("search lock poisoned");
         if let Some(violation) = verdict.violation
             && best.as_ref().is_none_or(|(earlier, _)| seed < *earlier)
@@ -130,6 +122,5 @@ fn search(mutant: Mutant, kind: Kind, first: u64, count: u64, jobs: u64) -> Opti
         best.is_none()
     });
     let (seed, invariant) = best.into_inner().expect("search lock poisoned")?;
-    let seconds = seconds.into_inner().expect("search lock poisoned");
-    Some(Detection { seeds: seed.wrapping_sub(first) + 1, invariant, seconds })
+    Some(Detection { seeds: seed.wrapping_sub(first) + 1, invariant })
 }
