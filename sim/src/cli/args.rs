@@ -40,7 +40,7 @@ const FLAGS: [(&str, &str, &str); 21] = [
     ("--overrides", "LIST", "disable or limit what the seeds generate: crashes,clients=2,trouble=12"),
     ("--trace", "", "print the full trace"),
     ("--report", "", "write an HTML report of every run to target/sim/<kind>-<seed>.html"),
-    ("--history", "DIRECTORY", "write the client history as JSON lines (docs/internals/history-format.md)"),
+    ("--history", "DIRECTORY", "write the client history as JSON lines (sim/history-format.md)"),
     ("--only-broken", "", "write histories and reports only for runs that violate an invariant"),
     ("--mutant", "NAME", "inject this bug into the runs (needs a build with --cfg mutants)"),
     ("--scoreboard", "FILE", "search for every mutant, or --mutant, and write the table (needs --cfg mutants)"),

@@ -1,5 +1,5 @@
 //! Writes a history as JSON lines, so that independent checkers in any language can verify it.
-//! `docs/internals/history-format.md` describes the format.
+//! `sim/history-format.md` describes the format.
 //!
 //! All client requests and responses are written in full, except that long values are abbreviated with a checksum.
 

@@ -19,7 +19,7 @@ func upstreamDrill(flags *flag.FlagSet) func(context.Context, config) error {
 		if err != nil {
 			return err
 		}
-		page, err := os.ReadFile("../../docs/internals/upstream-tests.md")
+		page, err := os.ReadFile("upstream-tests.md")
 		if err != nil {
 			return err
 		}

@@ -1,6 +1,6 @@
 // Package opinion independently checks the histories that the simulator writes. Porcupine searches for an order of all
 // operations that etcd's semantics allow. The model is a second implementation, written in another language and without
-// reference to the simulator's. Only the history format is shared (docs/internals/history-format.md).
+// reference to the simulator's. Only the history format is shared (sim/history-format.md).
 package opinion
 
 import (

@@ -32,7 +32,7 @@ func scenarios() []string {
 func Robustness(ctx context.Context, config Config, runs int) error {
 	names := slices.DeleteFunc(scenarios(), func(name string) bool { return !config.Only.MatchString(name) })
 	if len(names) == 0 {
-		return fmt.Errorf("no scenario matches %q; see docs/internals/upstream-tests.md for their names", config.Only)
+		return fmt.Errorf("no scenario matches %q; see tests/conformance/upstream-tests.md for their names", config.Only)
 	}
 	if err := prepare(ctx, config); err != nil {
 		return err
