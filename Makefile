@@ -50,6 +50,7 @@ WITH_PREVIOUS = -previous "$(or $(PREVIOUS_PROGRAM),$(PREVIOUS_BUILD)/quick/detc
 IS_MIXED = $(filter-out 0,$(MIXED))
 # The report of `make bench`.
 BENCH_REPORT = $(or $(OUT),target/bench.md)
+PUBLISH = python3 -B bench/publish.py --programs $(RELEASE) --commit "$(COMMIT)$(if $(IS_GUIDED), guided)" --rounds $(ROUNDS) $(if $(ETCD),--etcd $(ETCD)) $(if $(DATASET),--dataset $(DATASET))
 
 # Huge pages for rustc's allocator, jemalloc. detcd does not read this variable.
 ifeq ($(shell uname -s),Linux)
@@ -66,7 +67,8 @@ JOBS ?= $(if $(filter-out 0,$(TRACE)),1,$(shell getconf _NPROCESSORS_ONLN))
 export SIM_CFG ?= --cfg madsim
 SIM = $(SIM_ALLOCATOR) RUSTFLAGS="$(SIM_CFG)" cargo run --profile $(SIM_PROFILE) --target-dir target/sim -p detcd-sim --bin detcd-sim --
 SIM_GUIDED = program="$$(./sim/guided.sh)" && $(SIM_ALLOCATOR) "$$program"
-SIM_MUTANTS = $(SIM_ALLOCATOR) RUSTFLAGS="--cfg madsim --cfg mutants --cfg verify" cargo run --profile campaign --target-dir target/sim-mutants -p detcd-sim --bin detcd-sim --
+# The same build as that of `campaign`.
+SIM_MUTANTS = $(SIM_ALLOCATOR) RUSTFLAGS="--cfg madsim --cfg mutants" cargo run --profile campaign --target-dir target/sim -p detcd-sim --bin detcd-sim --
 
 # Injected bugs that clients can observe, on one member and in a cluster.
 KV_BUGS = ReadBeforeReplay ReportBeforeSync RowsBeforeIndex OwnMatchAtAppend SerializableBehind LeaseHeaderCurrent
@@ -145,7 +147,7 @@ portable-test: ## Test real members on the fallbacks for systems other than Linu
 	cargo test --workspace --exclude detcd-sim --features detcd-io/portable --test process -- kills lease watch maintenance compaction import snapshot leadership --skip disks::full --skip installed_snapshot
 
 release-check: ## Lint the release scripts and the GitHub workflow (needs mypy, shellcheck and actionlint)
-	mypy --strict --cache-dir target/mypy sim/campaign.py deploy/release tests/deploy/test_release.py tests/deploy/test_kubeadm.py tests/deploy/test_chart*.py tests/deploy/node/*.py
+	mypy --strict --cache-dir target/mypy sim/campaign.py bench/*.py deploy/release tests/deploy/test_release.py tests/deploy/test_kubeadm.py tests/deploy/test_chart*.py tests/deploy/node/*.py
 	shellcheck deploy/*.sh deploy/release/*.sh deploy/release/debian/p* tests/deny.sh tests/rustc.sh sim/tests/mutants-sample.sh tests/deploy/node/*.sh
 	actionlint
 
@@ -315,21 +317,19 @@ install-test: ## Test make install, make package and cargo install (WITH_CARGO)
 
 ##@ Benchmark
 
-bench: build ## Compare with ETCD (ROUNDS, ROWS, DATASET); updates docs/performance.md unless OUT is set
+bench: build ## Compare with ETCD, and update docs/performance.md (ROUNDS, DATASET); with ROWS or OUT, only write a report
+ifeq ($(if $(ETCD),$(ROWS)$(OUT),no etcd),)
+	$(PUBLISH)
+else
 	mkdir -p $(dir $(BENCH_REPORT))
 	$(RELEASE)/detcd-bench --detcd $(RELEASE)/detcd --floor $(RELEASE)/detcd-floor $(if $(ETCD),--etcd $(ETCD)) --rounds $(ROUNDS) $(if $(ROWS),--rows '$(ROWS)') $(if $(DATASET),--dataset $(DATASET)) --out $(BENCH_REPORT)
-	$(if $(OUT),,./bench/figures.sh $(BENCH_REPORT) docs/performance.md "$(COMMIT)$(if $(IS_GUIDED), guided)")
-	$(if $(OUT)$(ROWS),,$(if $(and $(ETCD),$(shell command -v go)),$(MAKE) --no-print-directory -o build bench-sick $(if $(filter 0,$(shell id -u)),bench-overload)))
+endif
 
-bench-sick: build ## Run sick-drill, and update its figures in docs/performance.md (needs Go)
-	mkdir -p target
-	cd tests/conformance && go run ./cmd/drill sick -detcd $(RELEASE)/detcd >../../target/sick.md
-	./bench/sick-figures.sh target/sick.md docs/performance.md "$(COMMIT)"
+bench-sick: build ## Repeat the part of make bench that has a sick member (needs Go)
+	$(PUBLISH) --only sick
 
-bench-overload: build ## Run overload-drill, and update its figures in docs/performance.md (needs Go and root)
-	mkdir -p target
-	cd tests/conformance && go run ./cmd/drill overload -detcd $(RELEASE)/detcd >../../target/overload.md
-	./bench/overload-figures.sh target/overload.md docs/performance.md "$(COMMIT)"
+bench-overload: build ## Repeat the part of make bench that overloads members (needs Go and root)
+	$(PUBLISH) --only overload
 
 bench-kubernetes: build ## Imitate Kubernetes (ETCD, NODES: 5000 or 100000, ROWS, OUT, ARGS: see detcd-bench --help)
 	$(RELEASE)/detcd-bench --detcd $(RELEASE)/detcd $(if $(ETCD),--etcd $(ETCD)) --rows '$(or $(ROWS),kubernetes load)' $(if $(NODES),--profile $(NODES)) $(if $(OUT),--out $(OUT)) $(ARGS)

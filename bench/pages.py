@@ -1,0 +1,167 @@
+"""Turns the reports of one run into the tables and charts of docs/performance.md and the README.
+
+A table replaces the text between the comments `<!-- NAME -->` and `<!-- end -->`.
+"""
+
+import dataclasses
+import re
+import subprocess
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+Row = Sequence[str]
+
+SERVERS = ["detcd", "etcd"]
+CLUSTERS = {"ddd": "detcd", "eee": "etcd"}
+# Each figure's label, and the part and the first cells of its row in the reports.
+SCENARIOS = {
+    "Puts per second, three members, 1,000 clients": ("requests", "cluster put many", "puts/s"),
+    "p99 of those puts, ms": ("requests", "cluster put many", "p99 ms"),
+    "Put p50, three members, one client, ms": ("requests", "cluster put one", "p50 ms"),
+    "Failover after `kill -9` of the leader, ms": ("maintenance", "cluster failover", "kill to next put, median ms"),
+    "Put p99 before a defragmentation, ms": ("maintenance", "during defragmentation", "put p99 ms, before"),
+    "Put p99 during a defragmentation, ms": ("maintenance", "during defragmentation", "put p99 ms, during"),
+    "Duration of that defragmentation, s": ("maintenance", "during defragmentation", "background operation, s"),
+    "Put p99 during a snapshot download, ms": ("maintenance", "during snapshot", "put p99 ms, during"),
+    "Duration of that download, s": ("maintenance", "during snapshot", "background operation, s"),
+    "Anonymous memory with {dataset} keys, MB": ("maintenance", "store", "anonymous memory MB, after the puts"),
+    "Data directory with those keys, MB": ("maintenance", "store", "disk MB, store and log"),
+    "Restart after a graceful shutdown, s": ("maintenance", "store", "start to `/readyz`, s"),
+    "CPU per lease renewal, µs": ("requests", "lease keep-alive", "CPU µs/keep-alive"),
+    "Relative CPU per put with an audit log": ("requests", "audit log and backup", "CPU/put, with an audit log / without"),
+    "Relative CPU per put with continuous backup": ("requests", "audit log and backup", "CPU/put, with a backup / without"),
+}
+KUBERNETES = [
+    "node lease writes per second",
+    "pod writes per second",
+    "pod write p50, ms",
+    "pod write p99, ms",
+    "commit-to-watcher p99, ms",
+    "servers, cores busy",
+    "peak anonymous memory, MB",
+    "store after the preload, MB",
+    "list in pages of 500, s",
+    "cold start after a crash, s",
+]
+HEADLINES = {
+    "Kubernetes load of 5,000 nodes with few pods: pod write p50, ms": ("few-pods", "pod write p50, ms"),
+    "p99 of those writes, with a compaction every 15 s, ms": ("few-pods", "pod write p99, ms"),
+    "Store with its 30,000 compressible pods, MB": ("few-pods", "store after the preload, MB"),
+} | {label: source for label, source in SCENARIOS.items() if not re.search("one client|before|download|CPU", label)}
+
+
+@dataclasses.dataclass
+class MissingFigure(Exception):
+    part: str
+    figure: str
+
+
+@dataclasses.dataclass
+class Reports:
+    texts: dict[str, str]
+
+    def rows(self, part: str) -> list[list[str]]:
+        """A cell loses its range, and the unit that a drill adds."""
+        lines = (line.strip("|").split("|") for line in self.texts[part].splitlines() if line.startswith("| "))
+        return [[re.sub(r"^([\d.]+) (\(.*|%|ms)$", r"\1", cell.strip()) for cell in line] for line in lines]
+
+    def cells(self, part: str, *start: str) -> list[str]:
+        """The rest of the first row that starts with these cells."""
+        for row in self.rows(part):
+            if tuple(row[: len(start)]) == start:
+                return row[len(start) :]
+        raise MissingFigure(part, " / ".join(start))
+
+    def find(self, part: str, pattern: str) -> str:
+        if match := re.search(pattern, self.texts[part], re.MULTILINE):
+            return match[1]
+        raise MissingFigure(part, pattern)
+
+
+def grouped(cell: str) -> str:
+    return f"{int(cell):,}" if cell.isdigit() else cell
+
+
+def table(header: str, rows: Iterable[Row]) -> str:
+    lines = [f"| {header} |", "|---|" + "--:|" * header.count("|")]
+    return "\n".join(lines + [f"| {' | '.join(map(grouped, row))} |" for row in rows])
+
+
+def interleaved(detcd: Row, etcd: Row, columns: list[int]) -> list[str]:
+    return [cells[column] for column in columns for cells in (detcd, etcd)]
+
+
+def comparison(reports: Reports, figures: dict[str, tuple[str, ...]]) -> str:
+    dataset = grouped(reports.find("maintenance", r"--dataset (\d+)"))
+    rows = [[label.format(dataset=dataset), *reports.cells(*source)[:2]] for label, source in figures.items()]
+    return table("Figure | detcd | etcd", rows)
+
+
+def request_rows(reports: Reports) -> list[Row]:
+    loads = [row[:2] for row in reports.rows("requests") if row[1].isdigit() and row[2] == "detcd"]
+    cells = {(load, clients): [reports.cells("requests", load, clients, server) for server in SERVERS] for load, clients in loads}
+    return [[*name, *interleaved(detcd, etcd, [0, 2, 4])] for name, (detcd, etcd) in cells.items()]
+
+
+def sick_rows(reports: Reports) -> list[Row]:
+    faults = [(row[1], row[2], row[3:]) for row in reports.rows("sick") if row[0] == "ddd"]
+    return [
+        [fault if fault == "none" else f"{fault}, {role}", *interleaved(cells, reports.cells("sick", "eee", fault, role), [0, 1, 2, 3])]
+        for fault, role, cells in faults
+    ]
+
+
+def overload_rows(reports: Reports) -> list[Row]:
+    loads = [("cpu", "closed"), ("cpu", "2x"), ("cpu", "8x"), ("disk", "closed"), ("disk", "8x")]
+    cells = {", ".join(load): [reports.cells("overload", cluster, *load) for cluster in CLUSTERS] for load in loads}
+    return [[name, *interleaved(detcd, etcd, [1, 3, 5, 7])] for name, (detcd, etcd) in cells.items()]
+
+
+def kubernetes_rows(reports: Reports) -> list[Row]:
+    columns = [("few-pods", 0), ("few-pods", 1), ("5000-nodes", 0), ("100000-nodes", 0)]
+    return [[name[0].upper() + name[1:], *(reports.cells(part, name)[server] for part, server in columns)] for name in KUBERNETES]
+
+
+def lease_rows(reports: Reports) -> list[Row]:
+    patterns = {
+        "Renewals per second at the leader": r"renewal-rate +%s +(\d+) renewals",
+        "Renewals per second at a follower": r"renewal-rate +%s .* (\d+) at a follower",
+        "Leases kept, of 100,000": r"rolling-large +%s .*kept (\d+) of",
+    }
+    return [[label, *(reports.find("leases", pattern % server) for server in SERVERS)] for label, pattern in patterns.items()]
+
+
+def run_summary(reports: Reports, commit: str) -> str:
+    machine, memory = reports.find("requests", r"^- (\d+ cores.*)"), reports.find("requests", r"^- (\d+) MiB of memory")
+    etcd, rounds = reports.find("requests", r"^- etcd: \D*(.*)"), reports.find("requests", r"--rounds (\d+)")
+    return f"- Commit {commit}, beside etcd {etcd}\n- {machine}, {int(memory) / 1024:.0f} GiB of memory\n- `ROUNDS={rounds}`"
+
+
+def filled(page: str, tables: dict[str, str]) -> str:
+    return re.sub(r"<!-- (\w+) -->\n.*?<!-- end -->", lambda match: f"<!-- {match[1]} -->\n\n{tables[match[1]]}\n\n<!-- end -->", page, flags=re.DOTALL)
+
+
+def draw_chart(name: str, title: str, bars: Iterable[Row]) -> None:
+    data = "".join("|".join(bar) + "\n" for bar in bars)
+    chart = subprocess.check_output(["awk", "-v", f"title={title}", "-f", "bench/chart.awk"], input=data, text=True)
+    Path("docs/images", name).write_text(chart)
+
+
+def write_pages(reports: Reports, commit: str) -> None:
+    requests, sick = request_rows(reports), sick_rows(reports)
+    tables = {
+        "run": run_summary(reports, commit),
+        "headlines": comparison(reports, {**HEADLINES}),
+        "requests": table("Load | Clients | Requests/s | etcd | p99, ms | etcd | CPU, µs | etcd", requests),
+        "scenarios": comparison(reports, {**SCENARIOS}),
+        "kubernetes": table("Figure | Few pods | etcd | 5,000 nodes | 100,000 nodes", kubernetes_rows(reports)),
+        "sick": table("Fault | Succeeded, % | etcd | p99, ms | etcd | Watch lag, ms | etcd | Leases lost | etcd", sick),
+        "overload": table("Load | In time/s | etcd | Light client, % | etcd | Leases lost | etcd | Failed probes | etcd", overload_rows(reports)),
+        "leases": table("Figure | detcd | etcd", lease_rows(reports)),
+    }
+    for page in [Path("docs/performance.md"), Path("README.md")]:
+        page.write_text(filled(page.read_text(), tables))
+    clients = {"1": "1 client"}
+    bars = [[f"{row[0]}, {clients.get(row[1], row[1] + ' clients')}", *row[6:]] for row in requests]
+    draw_chart("cpu.svg", "Server CPU per request, µs (less is better)", bars)
+    draw_chart("sick.svg", "p99 latency with one sick member of three, ms (the deadline is 2000)", [[row[0], *row[3:5]] for row in sick])

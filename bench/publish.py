@@ -1,0 +1,76 @@
+"""Measures one commit beside etcd, and writes the figures into docs/performance.md and the README.
+
+`make bench` runs it. Each part's report stays in target/bench/COMMIT, so an interrupted run resumes. The pages change
+only once this commit has all parts, so they never mix commits.
+"""
+
+import argparse
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+from pages import MissingFigure, Reports, write_pages
+
+REQUESTS = "put 1,linearizable 1,serializable 100,txn 100,mixed 90,lease keep-alive,audit log,cluster put"
+KUBERNETES = "--rows 'kubernetes load' --no-relists --no-backup"
+SICK = "none|fsync-900ms/leader|fsync-hangs/leader|store-hangs/follower|isolated/follower|large-packets-out/leader"
+
+
+def commands(programs: Path, etcd: Path, rounds: int, dataset: int) -> dict[str, str]:
+    """Each runs in tests/conformance, and prints its report."""
+    detcd, directory = shlex.quote(str(programs / "detcd")), shlex.quote(str(Path("target/bench").absolute()))
+    alone = f"{shlex.quote(str(programs / 'detcd-bench'))} --detcd {detcd} --directory {directory} --dataset {dataset}"
+    both = f"{alone} --etcd {shlex.quote(str(etcd))}"
+    drill = f"go run ./cmd/drill %s -detcd {detcd.replace('%', '%%')} "
+    return {
+        "requests": f"{both} --rounds {rounds} --rows '{REQUESTS}'",
+        "maintenance": f"{both} --rounds 1 --rows 'store,during defragmentation,during snapshot,cluster failover'",
+        "few-pods": f"{both} {KUBERNETES} --pods 30000 --pod-rate 100 --event-rate 20 --duration 60",
+        "5000-nodes": f"{alone} --rows 'kubernetes load' --duration 90",
+        "100000-nodes": f"{alone} {KUBERNETES} --profile 100000 --duration 120",
+        "sick": drill % "sick" + f"-clusters ddd,eee -only '{SICK}'",
+        "overload": drill % "overload" + "-clusters ddd,eee -only 'cpu/(2x|8x)|disk/8x'",
+        "leases": drill % "leases" + "-only renewal-rate,rolling-large",
+    }
+
+
+def measure(command: str, report: Path) -> None:
+    print(command, flush=True)
+    result = subprocess.run(shlex.split(command), cwd="tests/conformance", stdout=subprocess.PIPE, check=False)
+    # A drill also fails if detcd misses a goal. Such figures must be published too.
+    if not result.stdout or result.returncode < 0:
+        sys.exit(f"failed to measure {report.stem}; the same command resumes")
+    report.write_bytes(result.stdout)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--programs", type=Path, required=True, help="the directory of detcd and detcd-bench")
+    parser.add_argument("--etcd", type=Path, default=Path("tests/conformance/bin/etcd"))
+    parser.add_argument("--commit", required=True)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--dataset", type=int, default=300_000)
+    parser.add_argument("--only", help="measure this part, even if it has a report")
+    args = parser.parse_args()
+    parts = commands(args.programs.absolute(), args.etcd.absolute(), args.rounds, args.dataset)
+    if args.only and args.only not in parts:
+        parser.error(f"unknown part {args.only}: use one of {', '.join(parts)}")
+    directory = Path("target/bench", re.sub(r"\W", "-", args.commit))
+    directory.mkdir(parents=True, exist_ok=True)
+    reports = {part: directory / f"{part}.md" for part in parts}
+    for part, report in reports.items():
+        if part == args.only or not (args.only or report.exists()):
+            measure(parts[part], report)
+    if missing := [part for part, report in reports.items() if not report.exists()]:
+        print(f"The reports are in {directory}. The pages are unchanged, because it lacks {', '.join(missing)}.")
+        return
+    try:
+        write_pages(Reports({part: report.read_text() for part, report in reports.items()}), args.commit)
+    except MissingFigure as error:
+        sys.exit(f"{reports[error.part]} lacks {error.figure}; delete it, and repeat the command")
+
+
+if __name__ == "__main__":
+    main()
