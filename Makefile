@@ -335,6 +335,7 @@ bench-kubernetes: build ## Imitate Kubernetes (ETCD, NODES: 5000 or 100000, ROWS
 	$(RELEASE)/detcd-bench --detcd $(RELEASE)/detcd $(if $(ETCD),--etcd $(ETCD)) --rows '$(or $(ROWS),kubernetes load)' $(if $(NODES),--profile $(NODES)) $(if $(OUT),--out $(OUT)) $(ARGS)
 
 bench-smoke: build ## Check that the benchmark runs
+	PYTHONPATH=bench python3 -B -m unittest discover bench/tests
 	$(RELEASE)/detcd-bench --detcd $(RELEASE)/detcd --floor $(RELEASE)/detcd-floor $(if $(ETCD),--etcd $(ETCD)) --smoke
 
 bench-startup: build ## Time N starts of a three-member cluster (ETCD, BUSY)

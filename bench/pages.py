@@ -6,7 +6,7 @@ A table replaces the text between the comments `<!-- NAME -->` and `<!-- end -->
 import dataclasses
 import re
 import subprocess
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 Row = Sequence[str]
@@ -28,8 +28,16 @@ SCENARIOS = {
     "Data directory with those keys, MB": ("maintenance", "store", "disk MB, store and log"),
     "Restart after a graceful shutdown, s": ("maintenance", "store", "start to `/readyz`, s"),
     "CPU per lease renewal, µs": ("requests", "lease keep-alive", "CPU µs/keep-alive"),
-    "Relative CPU per put with an audit log": ("requests", "audit log and backup", "CPU/put, with an audit log / without"),
-    "Relative CPU per put with continuous backup": ("requests", "audit log and backup", "CPU/put, with a backup / without"),
+    "Relative CPU per put with an audit log": (
+        "requests",
+        "audit log and backup",
+        "CPU/put, with an audit log / without",
+    ),
+    "Relative CPU per put with continuous backup": (
+        "requests",
+        "audit log and backup",
+        "CPU/put, with a backup / without",
+    ),
 }
 KUBERNETES = [
     "node lease writes per second",
@@ -79,7 +87,8 @@ class Reports:
 
 
 def grouped(cell: str) -> str:
-    return f"{int(cell):,}" if cell.isdigit() else cell
+    """A large number loses its decimals, which are noise."""
+    return f"{float(cell):,.0f}" if re.fullmatch(r"\d{3,}(\.\d+)?", cell) else cell
 
 
 def table(header: str, rows: Iterable[Row]) -> str:
@@ -91,7 +100,7 @@ def interleaved(detcd: Row, etcd: Row, columns: list[int]) -> list[str]:
     return [cells[column] for column in columns for cells in (detcd, etcd)]
 
 
-def comparison(reports: Reports, figures: dict[str, tuple[str, ...]]) -> str:
+def comparison(reports: Reports, figures: Mapping[str, Row]) -> str:
     dataset = grouped(reports.find("maintenance", r"--dataset (\d+)"))
     rows = [[label.format(dataset=dataset), *reports.cells(*source)[:2]] for label, source in figures.items()]
     return table("Figure | detcd | etcd", rows)
@@ -99,14 +108,20 @@ def comparison(reports: Reports, figures: dict[str, tuple[str, ...]]) -> str:
 
 def request_rows(reports: Reports) -> list[Row]:
     loads = [row[:2] for row in reports.rows("requests") if row[1].isdigit() and row[2] == "detcd"]
-    cells = {(load, clients): [reports.cells("requests", load, clients, server) for server in SERVERS] for load, clients in loads}
+    cells = {
+        (load, clients): [reports.cells("requests", load, clients, server) for server in SERVERS]
+        for load, clients in loads
+    }
     return [[*name, *interleaved(detcd, etcd, [0, 2, 4])] for name, (detcd, etcd) in cells.items()]
 
 
 def sick_rows(reports: Reports) -> list[Row]:
     faults = [(row[1], row[2], row[3:]) for row in reports.rows("sick") if row[0] == "ddd"]
     return [
-        [fault if fault == "none" else f"{fault}, {role}", *interleaved(cells, reports.cells("sick", "eee", fault, role), [0, 1, 2, 3])]
+        [
+            fault if fault == "none" else f"{fault}, {role}",
+            *interleaved(cells, reports.cells("sick", "eee", fault, role), [0, 1, 2, 3]),
+        ]
         for fault, role, cells in faults
     ]
 
@@ -119,7 +134,10 @@ def overload_rows(reports: Reports) -> list[Row]:
 
 def kubernetes_rows(reports: Reports) -> list[Row]:
     columns = [("few-pods", 0), ("few-pods", 1), ("5000-nodes", 0), ("100000-nodes", 0)]
-    return [[name[0].upper() + name[1:], *(reports.cells(part, name)[server] for part, server in columns)] for name in KUBERNETES]
+    return [
+        [name[0].upper() + name[1:], *(reports.cells(part, name)[server] for part, server in columns)]
+        for name in KUBERNETES
+    ]
 
 
 def lease_rows(reports: Reports) -> list[Row]:
@@ -128,7 +146,10 @@ def lease_rows(reports: Reports) -> list[Row]:
         "Renewals per second at a follower": r"renewal-rate +%s .* (\d+) at a follower",
         "Leases kept, of 100,000": r"rolling-large +%s .*kept (\d+) of",
     }
-    return [[label, *(reports.find("leases", pattern % server) for server in SERVERS)] for label, pattern in patterns.items()]
+    return [
+        [label, *(reports.find("leases", pattern % server) for server in SERVERS)]
+        for label, pattern in patterns.items()
+    ]
 
 
 def run_summary(reports: Reports, commit: str) -> str:
@@ -138,7 +159,12 @@ def run_summary(reports: Reports, commit: str) -> str:
 
 
 def filled(page: str, tables: dict[str, str]) -> str:
-    return re.sub(r"<!-- (\w+) -->\n.*?<!-- end -->", lambda match: f"<!-- {match[1]} -->\n\n{tables[match[1]]}\n\n<!-- end -->", page, flags=re.DOTALL)
+    return re.sub(
+        r"<!-- (\w+) -->\n.*?<!-- end -->",
+        lambda match: f"<!-- {match[1]} -->\n\n{tables[match[1]]}\n\n<!-- end -->",
+        page,
+        flags=re.DOTALL,
+    )
 
 
 def draw_chart(name: str, title: str, bars: Iterable[Row]) -> None:
@@ -151,12 +177,15 @@ def write_pages(reports: Reports, commit: str) -> None:
     requests, sick = request_rows(reports), sick_rows(reports)
     tables = {
         "run": run_summary(reports, commit),
-        "headlines": comparison(reports, {**HEADLINES}),
+        "headlines": comparison(reports, HEADLINES),
         "requests": table("Load | Clients | Requests/s | etcd | p99, ms | etcd | CPU, µs | etcd", requests),
-        "scenarios": comparison(reports, {**SCENARIOS}),
+        "scenarios": comparison(reports, SCENARIOS),
         "kubernetes": table("Figure | Few pods | etcd | 5,000 nodes | 100,000 nodes", kubernetes_rows(reports)),
         "sick": table("Fault | Succeeded, % | etcd | p99, ms | etcd | Watch lag, ms | etcd | Leases lost | etcd", sick),
-        "overload": table("Load | In time/s | etcd | Light client, % | etcd | Leases lost | etcd | Failed probes | etcd", overload_rows(reports)),
+        "overload": table(
+            "Load | In time/s | etcd | Light client, % | etcd | Leases lost | etcd | Failed probes | etcd",
+            overload_rows(reports),
+        ),
         "leases": table("Figure | detcd | etcd", lease_rows(reports)),
     }
     for page in [Path("docs/performance.md"), Path("README.md")]:
@@ -164,4 +193,8 @@ def write_pages(reports: Reports, commit: str) -> None:
     clients = {"1": "1 client"}
     bars = [[f"{row[0]}, {clients.get(row[1], row[1] + ' clients')}", *row[6:]] for row in requests]
     draw_chart("cpu.svg", "Server CPU per request, µs (less is better)", bars)
-    draw_chart("sick.svg", "p99 latency with one sick member of three, ms (the deadline is 2000)", [[row[0], *row[3:5]] for row in sick])
+    draw_chart(
+        "sick.svg",
+        "p99 latency with one sick member of three, ms (the deadline is 2000)",
+        [[row[0], *row[3:5]] for row in sick],
+    )

@@ -1,0 +1,25 @@
+"""Tests how the reports become tables."""
+
+import unittest
+
+from pages import MissingFigure, Reports, filled, request_rows, sick_rows, table
+
+REQUESTS = """
+| put | 1000 | detcd | 3000 (2900–3100) | 1.00 (1.00–1.00) | 2.00 (1.00–3.00) | 9.00 (9.00–9.00) | 30.0 (29.0–31.0) |
+| put | 1000 | etcd | 1000 (900–1100) | 4.00 (4.00–4.00) | 1234.56 (5.00–2000.00) | 9.00 (9.00–9.00) | 60.0 (59.0–61.0) |
+| put | 1000 | etcd | 3.00 (3.00–3.00) | 0.25 (0.25–0.25) | 0.00 (0.00–0.00) | 1.00 (1.00–1.00) | 0.50 (0.50–0.50) |
+"""
+
+
+class PagesTest(unittest.TestCase):
+    def test_table_has_the_medians_of_both_servers_and_not_their_ratios(self):
+        text = table("Load", request_rows(Reports({"requests": REQUESTS})))
+        self.assertEqual(text.splitlines()[2:], ["| put | 1,000 | 3,000 | 1,000 | 2.00 | 1,235 | 30.0 | 60.0 |"])
+
+    def test_drill_that_ended_early_is_not_published(self):
+        with self.assertRaises(MissingFigure):
+            sick_rows(Reports({"sick": "| ddd | isolated | leader | 100.0 % | 5 ms | 6 ms | 0 |"}))
+
+    def test_only_the_text_between_markers_is_replaced(self):
+        page = "a\n<!-- one -->\n\n{}\n\n<!-- end -->\nb\n<!-- two -->\n\n{}\n\n<!-- end -->\n"
+        self.assertEqual(filled(page.format("old", "old"), {"one": "1", "two": "2"}), page.format(1, 2))
