@@ -87,10 +87,7 @@ fn describe(scenario: Scenario, options: &Options) -> String {
         Scenario::Users => format!(
             "{clients} clients put, then read, in a closed loop, alternating between servers without and with auth."
         ),
-        Scenario::Features => format!(
-            "{clients} clients put in a closed loop, alternating between a plain member, one with an audit log in a \
-             file, and one that backs up to a directory every second."
-        ),
+        Scenario::Features => describe_features(clients),
         Scenario::JsonPut => {
             format!("{clients} clients send JSON puts over HTTP/1.1 in a closed loop, one connection each.")
         }
@@ -123,6 +120,13 @@ fn describe(scenario: Scenario, options: &Options) -> String {
         ),
         Scenario::Cluster(scenario) => describe_cluster(scenario, options, &scale),
     }
+}
+
+fn describe_features(clients: usize) -> String {
+    format!(
+        "{clients} clients put in a closed loop, alternating between a plain member, one with an audit log in a file, \
+         and one that backs up to a directory every second."
+    )
 }
 
 fn describe_cluster(scenario: ClusterScenario, options: &Options, scale: &Scale) -> String {
