@@ -185,8 +185,8 @@ campaign: ## Run fresh seeds, mutants and fuzzers for HOURS in total; resumes (J
 campaign-test: ## Test the campaign's scheduler
 	PYTHONPATH=sim python3 -B -m unittest discover --buffer sim/tests
 
-mutants-scripted: ## Check that the failover, repair, recovery, backup, liveness and overload scenarios detect their injected bugs
-	RUSTFLAGS="--cfg madsim --cfg mutants" cargo test --profile sim-quick --target-dir target/sim-mutants -p detcd-sim --test scenarios -- --nocapture refused_redial without_a_barrier broken_recovery broken_backup broken_availability broken_shedding
+mutants-scripted: ## Check that the scripted scenarios detect their injected bugs
+	RUSTFLAGS="--cfg madsim --cfg mutants" cargo test --profile sim-quick --target-dir target/sim-mutants -p detcd-sim --test scenarios -- --nocapture $$(cat sim/scripted-mutants.txt)
 
 model: ## Model-check Raft and its mutants with Stateright
 	RUSTFLAGS="--cfg mutants --cfg verify" cargo test --target-dir target/model -p detcd-core --test raft_model

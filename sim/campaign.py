@@ -32,7 +32,7 @@ SCENARIOS = {
     "recovery": ("recovery_loses", "RECOVERIES"),
 }
 # The tests that inject their own mutants.
-SCRIPTED = ["refused_redial", "without_a_barrier", "broken_recovery", "broken_backup", "broken_availability", "broken_shedding"]
+SCRIPTED = Path(__file__).with_name("scripted-mutants.txt").read_text().split()
 # What the simulator and the fuzzers are built from.
 CODE = ["Cargo.toml", "Cargo.lock", "core", "io", "proto", "server", "sim", "fuzz", "tests/src", ":!*.md"]
 SEEDS_PER_JOB = 30

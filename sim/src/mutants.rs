@@ -183,7 +183,7 @@ mod with {
     ];
 
     /// Mutants that need several members to show, plus single-member mutants that show differently in a cluster.
-    const CLUSTER_MUTANTS: [(Mutant, &str); 45] = [
+    const CLUSTER_MUTANTS: [(Mutant, &str); 44] = [
         (Mutant::Io(io::Mutant::StreamContinuesOverGap), "an append that follows a gap is encoded as a continuation"),
         (Mutant::Core(core::Mutant::RefusedPeerNotRedialed), "a peer stream is given up after a refused redial"),
         (Mutant::Io(io::Mutant::GetUnchecked), "a lookup does not verify the row's checksum"),
@@ -219,7 +219,6 @@ mod with {
         (Mutant::Raft(raft::Mutant::TransferWhileBehind), "a transferee campaigns before its log has caught up"),
         (Mutant::Io(io::Mutant::ReportBeforeSync), "a write counts as durable before its sync"),
         (Mutant::Io(io::Mutant::HardStateNotWritten), "terms and votes are not written"),
-        (Mutant::Core(core::Mutant::RenewedUnproved), "a deposed leader renews leases (etcd 15247)"),
         (Mutant::Core(core::Mutant::RemainderForgotten), "a new leader resets every lease's TTL (etcd 9395, 17132)"),
         (
             Mutant::Io(io::Mutant::RangesOnlyForCallers),

@@ -22,6 +22,7 @@ use crate::clients::context::ClientContext;
 use crate::clients::keep_alive::{self, KeepAliveStream};
 use crate::clients::local_client::LocalClient;
 use crate::machine::Crash;
+use crate::mutants::Mutant;
 use crate::random::{pick, rng_for};
 use crate::record::leases::now;
 use crate::record::{Recorder, Trace, TraceOutput};
@@ -97,7 +98,13 @@ impl Scenario {
     /// # Errors
     /// An invariant was violated.
     pub fn run(self, output: TraceOutput) -> Result<(), Violation> {
-        run_on_thread(self.seed, move || self.run_steps(Trace::new(output)))?
+        self.run_with(None, output)
+    }
+
+    /// # Errors
+    /// An invariant was violated.
+    pub fn run_with(self, mutant: Option<Mutant>, output: TraceOutput) -> Result<(), Violation> {
+        run_on_thread(self.seed, move || self.run_steps(mutant, Trace::new(output)))?
     }
 
     fn options(&self) -> Options {
@@ -114,10 +121,10 @@ impl Scenario {
         options
     }
 
-    async fn run_steps(self, trace: Trace) -> Result<(), Violation> {
+    async fn run_steps(self, mutant: Option<Mutant>, trace: Trace) -> Result<(), Violation> {
         let options = self.options();
         let recorder = Recorder::default();
-        let mut cluster = Cluster::new(&options, None, &trace, &recorder);
+        let mut cluster = Cluster::new(&options, mutant, &trace, &recorder);
         let context = client_context(&options, &cluster.worlds, &trace, &recorder);
         let mut rng = rng_for(self.seed, "clocks");
         for world in &mut cluster.worlds {

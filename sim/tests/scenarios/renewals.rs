@@ -59,6 +59,16 @@ fn isolated_leader_acknowledges_no_renewal_whatever_its_clock() {
     assert_pass((1..=4).map(|seed| Scenario { seed, ..base }));
 }
 
+/// Random runs rarely show etcd's issue 15247, because the next leader's extension usually covers the false renewal.
+#[cfg(mutants)]
+#[test]
+fn renewal_without_a_quorum_is_detected() {
+    let mutant = detcd_sim::mutants::Mutant::Core(detcd_core::mutants::Mutant::RenewedUnproved);
+    let scenario = Scenario { leases_per_stream: 10, disruption: Disruption::IsolateLeader, ..BASE };
+    let violation = scenario.run_with(Some(mutant), TraceOutput::Discard).unwrap_err();
+    assert_eq!(violation.invariant, detcd_sim::check::Invariant::Lease, "{violation:?}");
+}
+
 #[test]
 fn leases_survive_drawn_scenarios() {
     let seeds = std::env::var("RENEWAL_SEEDS").unwrap_or_else(|_| "1-10".to_owned());
