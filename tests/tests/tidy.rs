@@ -319,15 +319,17 @@ fn make_sim_passes_only_requested_flags() {
 }
 
 #[test]
-fn every_injected_known_bug_is_on_the_scoreboard() {
-    let page = |name: &str| fs::read_to_string(root().join("docs").join(name)).unwrap();
-    let (bugs, scoreboard) = (page("internals/injected-bugs.md"), page("internals/scoreboard.md"));
-    let is_name = |word: &&str| word.starts_with(char::is_uppercase) && word.chars().all(char::is_alphanumeric);
-    let rows = bugs.lines().filter_map(|line| line.rsplit_once(" | ")).map(|(_, last_cell)| last_cell);
-    let mutants: Vec<&str> = rows.flat_map(|cell| cell.split('`').skip(1).step_by(2)).filter(is_name).collect();
-    assert!(mutants.len() > 20, "{mutants:?}");
-    let missing: Vec<_> = mutants.iter().filter(|name| !scoreboard.contains(&format!("| `{name}` |"))).collect();
-    assert_eq!(missing, Vec::<&&str>::new());
+fn scoreboard_has_a_successful_search_for_every_mutant_of_the_simulator() {
+    let read = |path: &str| fs::read_to_string(root().join(path)).unwrap();
+    let (source, scoreboard) = (read("sim/src/mutants.rs"), read("docs/internals/scoreboard.md"));
+    let lists = source.split("_MUTANTS: [").skip(1).map(|rest| rest.split_once("];\n").unwrap().0);
+    let paths = lists.flat_map(|list| list.split([')', ','])).filter(|part| part.contains("Mutant::"));
+    let mutants: Vec<&str> = paths.map(|path| path.rsplit("::").next().unwrap()).collect();
+    assert!(mutants.len() > 100, "{mutants:?}");
+    let rows = |name: &str| scoreboard.matches(&format!("| `{name}` |")).count();
+    let is_missing = |name: &&&str| rows(name) < mutants.iter().filter(|other| other == name).count();
+    assert_eq!(mutants.iter().filter(is_missing).collect::<Vec<_>>(), Vec::<&&str>::new());
+    assert!(!scoreboard.contains("| not found in"));
 }
 
 /// Words of an earlier private vocabulary that have no legitimate use, with the term to use instead.
