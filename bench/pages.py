@@ -12,7 +12,7 @@ from pathlib import Path
 Row = Sequence[str]
 
 SERVERS = ["detcd", "etcd"]
-CLUSTERS = {"ddd": "detcd", "eee": "etcd"}
+CLUSTERS = ["ddd", "eee"]
 # Each figure's label, and the part and the first cells of its row in the reports.
 SCENARIOS = {
     "Puts per second, three members, 1,000 clients": ("requests", "cluster put many", "puts/s"),

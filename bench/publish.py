@@ -36,13 +36,15 @@ def commands(programs: Path, etcd: Path, rounds: int, dataset: int) -> dict[str,
     }
 
 
-def measure(command: str, report: Path) -> None:
+def measure(command: str, report: Path) -> bool:
+    """Returns whether the command succeeded."""
     print(command, flush=True)
     result = subprocess.run(shlex.split(command), cwd="tests/conformance", stdout=subprocess.PIPE, check=False)
     # A drill also fails if detcd misses a goal. Such figures must be published too.
     if not result.stdout or result.returncode < 0:
         sys.exit(f"failed to measure {report.stem}; the same command resumes")
     report.write_bytes(result.stdout)
+    return result.returncode == 0
 
 
 def main() -> None:
@@ -60,16 +62,17 @@ def main() -> None:
     directory = Path("target/bench", re.sub(r"\W", "-", args.commit))
     directory.mkdir(parents=True, exist_ok=True)
     reports = {part: directory / f"{part}.md" for part in parts}
-    for part, report in reports.items():
-        if part == args.only or not (args.only or report.exists()):
-            measure(parts[part], report)
+    due = [args.only] if args.only else [part for part, report in reports.items() if not report.exists()]
+    failed = [part for part in due if not measure(parts[part], reports[part])]
     if missing := [part for part, report in reports.items() if not report.exists()]:
         print(f"The reports are in {directory}. The pages are unchanged, because it lacks {', '.join(missing)}.")
-        return
-    try:
-        write_pages(Reports({part: report.read_text() for part, report in reports.items()}), args.commit)
-    except MissingFigure as error:
-        sys.exit(f"{reports[error.part]} lacks {error.figure}; delete it, and repeat the command")
+    else:
+        try:
+            write_pages(Reports({part: report.read_text() for part, report in reports.items()}), args.commit)
+        except MissingFigure as error:
+            sys.exit(f"{reports[error.part]} lacks {error.figure}; delete it, and repeat the command")
+    if failed:
+        sys.exit(f"these parts failed or missed a goal: {', '.join(failed)}")
 
 
 if __name__ == "__main__":
