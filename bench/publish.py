@@ -1,10 +1,11 @@
 """Measures one commit beside etcd, and writes the figures into docs/performance.md and the README.
 
-`make bench` runs it. Each part's report stays in target/bench/COMMIT, so an interrupted run resumes. The pages change
-only once this commit has all parts, so they never mix commits.
+`make bench` runs it. Each part's report stays in target/bench, so an interrupted run resumes. The pages change only
+once this build has all parts, so they never mix builds.
 """
 
 import argparse
+import hashlib
 import re
 import shlex
 import subprocess
@@ -36,6 +37,15 @@ def commands(programs: Path, etcd: Path, rounds: int, dataset: int) -> dict[str,
     }
 
 
+def fingerprint(command: str) -> str:
+    """Covers the command and the programs that it names. A report with other settings or binaries is not reused."""
+    digest = hashlib.sha256(command.encode())
+    for path in map(Path, shlex.split(command)):
+        if path.is_absolute() and path.is_file():
+            digest.update(path.read_bytes())
+    return digest.hexdigest()[:8]
+
+
 def measure(command: str, report: Path) -> bool:
     """Returns whether the command succeeded."""
     print(command, flush=True)
@@ -61,7 +71,7 @@ def main() -> None:
         parser.error(f"unknown part {args.only}: use one of {', '.join(parts)}")
     directory = Path("target/bench", re.sub(r"\W", "-", args.commit))
     directory.mkdir(parents=True, exist_ok=True)
-    reports = {part: directory / f"{part}.md" for part in parts}
+    reports = {part: directory / f"{part}-{fingerprint(command)}.md" for part, command in parts.items()}
     due = [args.only] if args.only else [part for part, report in reports.items() if not report.exists()]
     failed = [part for part in due if not measure(parts[part], reports[part])]
     if missing := [part for part, report in reports.items() if not report.exists()]:
