@@ -11,6 +11,7 @@ import hashlib
 import json
 import os
 import re
+import resource
 import secrets
 import shlex
 import shutil
@@ -47,6 +48,7 @@ class Job:
     track: str
     name: str
     seed: int
+    # CPU time, so that a busy machine does not inflate the core-hours.
     seconds: float = 0
     # Seeds, or fuzz inputs.
     count: int = 0
@@ -203,6 +205,11 @@ def read_ledger(path: Path) -> list[Job]:
     return [Job(**json.loads(line)) for line in complete.splitlines()]
 
 
+def reaped_cpu_seconds() -> float:
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
+
+
 def run(campaign: Campaign, directory: Path, core_seconds: float, cores: int) -> None:
     running: dict[subprocess.Popen[bytes], tuple[Job, float]] = {}
     try:
@@ -218,10 +225,11 @@ def run(campaign: Campaign, directory: Path, core_seconds: float, cores: int) ->
                 return
             time.sleep(0.05)
             for process, (job, started) in list(running.items()):
-                job.seconds = time.monotonic() - started
-                if job.seconds > JOB_TIMEOUT_SECONDS:
+                before = reaped_cpu_seconds()
+                if time.monotonic() - started > JOB_TIMEOUT_SECONDS:
                     process.kill()
                 if process.poll() is not None:
+                    job.seconds = reaped_cpu_seconds() - before
                     del running[process]
                     record(job, process.returncode, directory)
                     campaign.done.append(job)

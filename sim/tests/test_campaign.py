@@ -1,8 +1,10 @@
 """Tests the campaign's scheduling, verdicts and ledger."""
 
+import shutil
 import tempfile
 import unittest
 from pathlib import Path
+from unittest import mock
 
 from campaign import Campaign, read_ledger, run, seconds
 
@@ -45,3 +47,10 @@ class CampaignTest(unittest.TestCase):
             self.assertEqual([job.is_failed for job in read_ledger(ledger)], [True, False])
             self.assertEqual(campaign.failures(), [path.name for path in Path(name).glob("*.log")])
             self.assertIn("never reached: B\n", campaign.summary("c"))
+
+    def test_job_is_charged_its_cpu_time(self):
+        with tempfile.TemporaryDirectory() as name, mock.patch("campaign.reaped_cpu_seconds", side_effect=range(0, 10**6, 7)):
+            Path(name, "detcd-sim").symlink_to(shutil.which("true"))
+            campaign = Campaign({"swarm": ["swarm"]}, [])
+            run(campaign, Path(name), 1e-6, 1)
+            self.assertEqual(seconds(campaign.done), 7)
