@@ -1,5 +1,6 @@
 //! Checks a member's wall clock against those of its peers and of the storage, so that uploads get the right time.
 
+use core::cmp::Reverse;
 use core::time::Duration;
 
 use super::times::FAR_MILLIS;
@@ -37,23 +38,47 @@ pub struct AgreedTime {
     pub is_disputed: bool,
 }
 
-/// The member's own time, unless a majority of all clocks agrees on another.
+/// The member's own time, unless more clocks agree on another.
 #[must_use]
 pub fn agreed_time(now: Duration, wall_millis: u64, peers: &[Reading], storage: Option<Reading>) -> AgreedTime {
     if mutated!(BackupTrustsOwnClock) {
         return AgreedTime { millis: wall_millis, is_disputed: false };
     }
-    let clocks = || {
-        core::iter::once(Reading { millis: wall_millis, sent: now, received: now })
-            .chain(peers.iter().copied())
-            .chain(storage)
+    let own = Reading { millis: wall_millis, sent: now, received: now };
+    let clocks = || core::iter::once(own).chain(peers.iter().copied()).chain(storage);
+    let majority = clocks().count() / 2 + 1;
+    // Among the times with a majority, only precision counts.
+    let votes = |clock: &Reading| {
+        clocks().filter(|other| other.distance(now, clock.at(now)[1]) <= TOLERANCE_MILLIS).count().min(majority)
     };
-    let has_majority = |clock: &Reading| {
-        clocks().count()
-            < 2 * clocks().filter(|other| other.distance(now, clock.at(now)[1]) <= TOLERANCE_MILLIS).count()
-    };
-    let most_precise = clocks().filter(has_majority).min_by_key(|clock| clock.received.saturating_sub(clock.sent));
-    let millis = most_precise.map_or(wall_millis, |clock| clock.at(now)[1]);
-    let is_disputed = most_precise.is_none() || storage.is_some_and(|clock| FAR_MILLIS < clock.distance(now, millis));
+    let rank = |clock: &Reading| (Reverse(votes(clock)), clock.received.saturating_sub(clock.sent));
+    let best = clocks().min_by_key(rank).unwrap_or(own);
+    let millis = best.at(now)[1];
+    let is_disputed = votes(&best) < majority || storage.is_some_and(|clock| FAR_MILLIS < clock.distance(now, millis));
     AgreedTime { millis, is_disputed }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the agreed second, and whether it is disputed.
+    fn agree(own: u64, peers: [u64; 2], storage: u64) -> (u64, bool) {
+        let now = Duration::ZERO;
+        let reading = |seconds: u64| Reading { millis: seconds * 1_000, sent: now, received: now };
+        let time = agreed_time(now, own * 1_000, &peers.map(reading), Some(reading(storage)));
+        (time.millis / 1_000, time.is_disputed)
+    }
+
+    #[test]
+    fn largest_group_of_clocks_sets_the_time_even_without_a_majority() {
+        assert_eq!(agree(700, [100, 100], 100), (100, false));
+        assert_eq!(agree(700, [100, 100], 106), (100, true));
+    }
+
+    #[test]
+    fn own_clock_wins_a_tie_and_any_majority() {
+        assert_eq!(agree(700, [100, 100], 700), (700, true));
+        assert_eq!(agree(100, [101, 102], 103), (100, false));
+    }
 }

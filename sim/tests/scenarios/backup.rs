@@ -14,6 +14,11 @@ fn backup_keeps_its_history_and_times_under_faults() {
     assert!(count < 40 || results.iter().any(|(_, result)| *result == Ok(true)), "nothing expired in any run");
 }
 
+#[test]
+fn wrong_leader_clock_is_corrected_despite_a_wrong_reading_of_the_storage() {
+    run_scenario(74_977_998_621_021, None, TraceOutput::Discard).unwrap();
+}
+
 #[cfg(mutants)]
 #[test]
 fn each_broken_backup_rule_is_detected() {
