@@ -262,6 +262,48 @@ fn blocked_queue() -> (WriteQueue<()>, Slot) {
     (queue, slot)
 }
 
+fn large_write(now: u64) -> Write {
+    Write { bytes: 1_500_000, ..write(0, now, 7_000) }
+}
+
+#[test]
+fn abandoned_proposal_does_not_delay_the_next_write() {
+    let mut queue = WriteQueue::default();
+    for now in (0..5_000).step_by(500) {
+        assert!(queue.admit(large_write(now), false).is_some());
+        queue.cancel(id(0, now));
+        assert!(queue.admit(large_write(now + 100), false).is_some());
+        assert!(queue.admit(large_write(now + 101), false).is_none());
+        queue.wait(large_write(now + 101), ());
+        queue.cancel(id(0, now + 100));
+        let Some(((), Verdict::Propose(slot))) = queue.poll(ms(now + 102)) else { panic!("it waits at {now}") };
+        queue.on_failed(ms(now + 103), slot);
+    }
+}
+
+#[test]
+fn cancelling_every_write_does_not_bypass_the_window() {
+    let (mut queue, _) = blocked_queue();
+    queue.cancel(id(0, 0));
+    let passed = (100..200).filter(|now| {
+        let verdict = queue.admit(large_write(*now), false);
+        queue.cancel(id(0, *now));
+        verdict.is_some()
+    });
+    assert_eq!(passed.count(), 4);
+}
+
+#[test]
+fn lost_large_proposal_delays_only_large_probes() {
+    let probe_millis = |next: Write| {
+        let mut queue = WriteQueue::default();
+        assert!(queue.admit(large_write(0), false).is_some());
+        queue.wait(next, ());
+        (100..7_000).find(|now| queue.poll(ms(*now)).is_some())
+    };
+    assert_eq!([write(0, 100, 7_000), large_write(100)].map(probe_millis), [Some(150), Some(1_652)]);
+}
+
 /// Offers a write that has been unread since 50 ms.
 fn sheds_unread(queue: &mut WriteQueue<()>, write: Write) -> bool {
     let mut backlog = Backlog::default();

@@ -4,8 +4,8 @@
 //! with the *base latency*, that of a nearly empty pipeline. While requests wait, the pipeline is drained from time to
 //! time to measure it.
 //!
-//! The Raft log is a FIFO queue, so a completion acknowledges all earlier proposals too. One that was lost or abandoned
-//! needs no report. Costs are in bytes.
+//! The Raft log is a FIFO queue, so a completion acknowledges all earlier proposals too. If the newest was lost or
+//! abandoned, no completion may follow, so a *probe* is sent beyond the window. Costs are in bytes.
 
 use core::time::Duration;
 
@@ -27,6 +27,8 @@ const GROWTH_MAX: u64 = 4;
 const INCREMENT: u64 = 4 << 10;
 const DRAIN_INTERVAL_MIN: Duration = Duration::from_secs(2);
 const PROBE_INTERVAL_MAX: Duration = Duration::from_millis(500);
+/// How many abandoned proposals are followed by a probe at once, until the window has capacity again.
+const EARLY_PROBES_MAX: u32 = 4;
 
 /// A proposal in flight.
 #[derive(Clone, Copy, Debug, Default)]
@@ -63,6 +65,10 @@ pub(super) struct Window {
     /// No proposal in flight is older.
     oldest: Duration,
     probe_at: Duration,
+    large_probe_at: Duration,
+    /// No caller waits for the newest proposal.
+    is_abandoned: bool,
+    early_probes: u32,
     base: Duration,
     unconfirmed_base: Option<Duration>,
     draining_since: Option<Duration>,
@@ -103,9 +109,18 @@ impl Window {
             && now < self.oldest + self.usual_base_max().min(self.target())
     }
 
-    /// Whether to send one more proposal, because all in flight may be lost.
-    pub(super) fn needs_probe(&self, now: Duration) -> bool {
-        self.probe_at <= now
+    /// Whether to send one more proposal of this cost, because all in flight may be lost or already applied.
+    pub(super) fn needs_probe(&self, now: Duration, cost: u64) -> bool {
+        self.needs_early_probe() || self.probe_at <= now && (cost < DRAINED || self.large_probe_at <= now)
+    }
+
+    pub(super) const fn needs_early_probe(&self) -> bool {
+        self.is_abandoned && self.early_probes < EARLY_PROBES_MAX
+    }
+
+    /// The caller of the newest proposal has left, and will not report its completion.
+    pub(super) const fn on_abandoned(&mut self) {
+        self.is_abandoned = true;
     }
 
     /// The time that this cost needs. `None` unless the pipeline is working at its capacity: a stall is no overload.
@@ -131,9 +146,9 @@ impl Window {
 
     /// Sends a proposal that neither keeps the window from draining nor replaces a probe.
     pub(super) fn send_outside(&mut self, now: Duration) -> Slot {
-        let probe_at = self.probe_at;
+        let probe_times = (self.probe_at, self.large_probe_at);
         let slot = self.send(now, 1);
-        self.probe_at = probe_at;
+        (self.probe_at, self.large_probe_at) = probe_times;
         slot
     }
 
@@ -142,9 +157,12 @@ impl Window {
         if ahead == 0 {
             self.oldest = now;
         }
-        self.sent += cost;
-        // Probes add at most 1 MB per second.
-        self.probe_at = now + self.target().min(PROBE_INTERVAL_MAX) + Duration::from_micros(cost);
+        self.early_probes =
+            if self.has_capacity() { 0 } else { self.early_probes + u32::from(self.needs_early_probe()) };
+        (self.sent, self.is_abandoned) = (self.sent + cost, false);
+        self.probe_at = now + self.target().min(PROBE_INTERVAL_MAX);
+        // Large probes add at most 1 MB per second.
+        self.large_probe_at = self.large_probe_at.max(self.probe_at + Duration::from_micros(cost));
         Slot { sent_at: now, position: self.sent, ahead, ahead_since: self.oldest.max(self.last.at) }
     }
 

@@ -51,6 +51,8 @@ struct History {
 pub struct WriteQueue<T> {
     queue: FairQueue<(Write, T)>,
     window: Window,
+    /// The write that was proposed last.
+    newest: Option<RequestId>,
     histories: BTreeMap<SocketAddr, History>,
     prune_at: Duration,
     /// The latest among the histories.
@@ -64,6 +66,7 @@ impl<T> Default for WriteQueue<T> {
         Self {
             queue: FairQueue::default(),
             window: Window::default(),
+            newest: None,
             histories: BTreeMap::new(),
             prune_at: Duration::ZERO,
             heavy_until: Duration::ZERO,
@@ -81,11 +84,13 @@ impl<T> WriteQueue<T> {
     /// Decides on a new write. Without a verdict, it must [`Self::wait`].
     pub fn admit(&mut self, write: Write, is_memory_low: bool) -> Option<Verdict> {
         let now = write.arrived;
-        if self.waiting() == 0 && (self.window.has_capacity() || self.window.is_on_time(now)) {
+        let window = &self.window;
+        if self.waiting() == 0 && (window.has_capacity() || window.is_on_time(now) || window.needs_early_probe()) {
             return Some(self.propose(now, write));
         }
         self.window.on_blocked(now);
         if self.bypasses(write) {
+            self.newest = Some(write.id);
             return Some(Verdict::Propose(self.window.send_outside(now)));
         }
         let flow = self.queue.flow(write.id.connection)?;
@@ -166,8 +171,12 @@ impl<T> WriteQueue<T> {
         self.queue.push(write.id, OVERHEAD + write.bytes, (write, waiter));
     }
 
+    /// The caller has left, before or after its write was proposed.
     pub fn cancel(&mut self, id: RequestId) {
         self.queue.remove(id);
+        if self.newest == Some(id) {
+            self.window.on_abandoned();
+        }
     }
 
     pub fn on_applied(&mut self, now: Duration, slot: Slot) {
@@ -192,17 +201,17 @@ impl<T> WriteQueue<T> {
                 self.remember(now, id.connection, true, false);
                 return self.queue.remove(id).map(|(_, waiter)| (waiter, Verdict::Reject));
             }
-        } else if self.window.needs_probe(now) {
-            // Only a write whose caller still waits reports its completion.
-            id.number = *self.queue.flow(id.connection)?.requests.last_key_value()?.0;
         } else {
-            return None;
+            // Only a write whose caller still waits reports its completion.
+            let (number, (cost, _)) = self.queue.flow(id.connection)?.requests.last_key_value()?;
+            id.number = self.window.needs_probe(now, *cost).then_some(*number)?;
         }
         let (write, waiter) = self.queue.serve(id)?;
         Some((waiter, self.propose(now, write)))
     }
 
     fn propose(&mut self, now: Duration, write: Write) -> Verdict {
+        self.newest = Some(write.id);
         Verdict::Propose(self.window.send(now, OVERHEAD + write.bytes))
     }
 }

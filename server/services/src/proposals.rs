@@ -222,10 +222,10 @@ impl<'a, B: Backend> Proposer<'a, B> {
         leaderless: &AtomicBool,
     ) -> Result<Applied, ProposeError> {
         let (driver, shedder) = (self.member.driver(), self.member.shedder());
-        let mut slot = None;
+        let mut write = None;
         if let Some(request) = sheddable {
             leaderless.store(self.lacks_leader(), Ordering::Relaxed);
-            slot = Some(shedder.admit_write(request, payload.len()).await?);
+            write = Some(shedder.admit_write(request, payload.len()).await?);
             leaderless.store(false, Ordering::Relaxed);
         }
         let audit_log = self.member.audit_log().get();
@@ -247,7 +247,9 @@ impl<'a, B: Backend> Proposer<'a, B> {
                 // This refusal has taken seconds, and proposals before it are still in flight.
                 result @ Err(ProposeError::TooManyRequests) => return result,
                 result => {
-                    shedder.advance_writes(slot, result.is_ok());
+                    if let Some(write) = write {
+                        write.finish(result.is_ok());
+                    }
                     record.finish(result.as_ref().map_or(Outcome::Unknown, Outcome::Applied));
                     return result;
                 }

@@ -80,6 +80,24 @@ pub fn run_scenario(seed: u64, mutant: Option<Mutant>, output: TraceOutput) -> R
     result?.map_err(|violation| Violation::new(violation.invariant, format!("{scenario:?}: {violation}")))
 }
 
+/// Without any overload, a large put whose caller has left must not delay the next one.
+///
+/// # Errors
+/// The next put was late.
+pub fn run_abandoned_write(seed: u64) -> Result<(), Violation> {
+    run_on_thread(seed, move || async move {
+        let options = super::liveness::options(seed, 3);
+        let run = Run::start(options, rng_for(seed, "load"), None, TraceOutput::Discard).await?;
+        run.cluster.worlds.iter().for_each(|world| world.machine().lock().faults.sync_millis = 5);
+        let client = run.client(0, vec![0]);
+        let put = pb::PutRequest { key: "k".into(), value: vec![0; 1 << 20].into(), ..Default::default() };
+        client.call(Some(put.clone()), Duration::from_millis(2)).await.expect_err("the sync takes longer");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        let next = client.call(Some(put), Duration::from_millis(60)).await;
+        require(matches!(next, Ok(3)), || format!("the next put got {next:?}"))
+    })?
+}
+
 async fn overload(run: &mut Run, scenario: Scenario) -> Result<(), Violation> {
     let (holders, watches) = run.hold_leases_and_watches(Duration::from_secs(TTL_SECONDS / 2)).await;
     for world in &run.cluster.worlds {

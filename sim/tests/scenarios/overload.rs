@@ -1,11 +1,16 @@
 //! Load beyond the disks' bandwidth. `OVERLOAD=500 SEED=1` runs a campaign, and a single run prints its trace.
 
-use detcd_sim::cluster::overload::run_scenario;
+use detcd_sim::cluster::overload::{run_abandoned_write, run_scenario};
 use detcd_sim::record::TraceOutput;
 
 #[test]
 fn overload_costs_no_lease_leader_or_light_request() {
     crate::liveness::run_seeds("OVERLOAD", 12, |seed, output: TraceOutput| run_scenario(seed, None, output));
+}
+
+#[test]
+fn abandoned_large_write_does_not_stall_its_member() {
+    (1..4).try_for_each(run_abandoned_write).unwrap();
 }
 
 #[cfg(mutants)]

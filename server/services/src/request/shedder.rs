@@ -125,6 +125,30 @@ pub struct Shedder {
     rejections: Mutex<Rejections>,
 }
 
+/// A write that waits or is in flight. Dropping it unfinished reports that its caller has left.
+pub(crate) struct PendingWrite<'a> {
+    shedder: &'a Shedder,
+    /// `None` once it is finished.
+    id: Option<RequestId>,
+    slot: Slot,
+}
+
+impl PendingWrite<'_> {
+    pub(crate) fn finish(mut self, is_applied: bool) {
+        self.id = None;
+        self.shedder.advance_writes(Some(self.slot), is_applied);
+    }
+}
+
+impl Drop for PendingWrite<'_> {
+    /// Leaves the probe to the next poll, because the other writes of a closed connection are about to leave too.
+    fn drop(&mut self) {
+        if let Some(id) = self.id {
+            lock(&self.shedder.writes).cancel(id);
+        }
+    }
+}
+
 /// Leaves a queue even if the request is cancelled.
 struct OnDrop<F: FnMut()>(F);
 
@@ -199,8 +223,8 @@ impl Shedder {
         sheds
     }
 
-    /// Waits until a write may be proposed. Once it has a result, pass the slot to [`Self::advance_writes`].
-    pub(crate) async fn admit_write(&self, request: Sheddable, bytes: usize) -> Result<Slot, ProposeError> {
+    /// Waits until a write may be proposed.
+    pub(crate) async fn admit_write(&self, request: Sheddable, bytes: usize) -> Result<PendingWrite<'_>, ProposeError> {
         let (id, now) = (self.new_id(request.connection), Instant::now());
         let timeout = self.limit(request.deadline.map(|deadline| deadline.saturating_duration_since(now)));
         let is_memory_low = self.memory.limit(Consumer::Requests) / 16 * 15 < self.memory.used(Consumer::Requests);
@@ -213,16 +237,19 @@ impl Shedder {
                 receiver
             })
         };
+        let mut pending = PendingWrite { shedder: self, id: Some(id), slot: Slot::default() };
         let verdict = match verdict {
             Ok(verdict) => verdict,
             Err(receiver) => {
-                let _guard = OnDrop(|| lock(&self.writes).cancel(id));
                 self.poll_wakeup.notify_one();
-                receiver.await.expect("only a verdict or the guard removes a waiter")
+                receiver.await.expect("only a verdict or a cancellation removes a waiter")
             }
         };
         match verdict {
-            Verdict::Propose(slot) => Ok(slot),
+            Verdict::Propose(slot) => {
+                pending.slot = slot;
+                Ok(pending)
+            }
             Verdict::Reject => {
                 self.record(Queue::Writes, id.connection);
                 Err(ProposeError::TooManyRequests)
@@ -230,7 +257,7 @@ impl Shedder {
         }
     }
 
-    pub(crate) fn advance_writes(&self, ended: Option<Slot>, is_applied: bool) {
+    fn advance_writes(&self, ended: Option<Slot>, is_applied: bool) {
         let (now, mut writes) = (self.epoch.elapsed(), lock(&self.writes));
         match ended {
             Some(slot) if is_applied => writes.on_applied(now, slot),
