@@ -218,8 +218,9 @@ def run(campaign: Campaign, directory: Path, core_seconds: float, cores: int) ->
             if has_capacity and (job := campaign.next_job([job for job, _ in running.values()])):
                 with (directory / job.log).open("w") as log:
                     print(shlex.join(job.command(directory)), file=log, flush=True)
-                    # In its own session, a job does not see Ctrl-C, which would count as its failure.
-                    process = subprocess.Popen(job.command(directory), stdout=log, stderr=log, start_new_session=True)
+                    # In its own process group, a job does not see Ctrl-C, which would count as its failure. In its own
+                    # session, it would also get a full share of the CPU despite `nice`.
+                    process = subprocess.Popen(job.command(directory), stdout=log, stderr=log, preexec_fn=os.setpgrp)
                 running[process] = (job, time.monotonic())
             if not running:
                 return

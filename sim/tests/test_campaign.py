@@ -1,6 +1,8 @@
 """Tests the campaign's scheduling, verdicts and ledger."""
 
+import os
 import shutil
+import sys
 import tempfile
 import unittest
 from pathlib import Path
@@ -54,3 +56,12 @@ class CampaignTest(unittest.TestCase):
             campaign = Campaign({"swarm": ["swarm"]}, [])
             run(campaign, Path(name), 1e-6, 1)
             self.assertEqual(seconds(campaign.done), 7)
+
+    def test_job_has_its_own_process_group_in_the_same_session(self):
+        with tempfile.TemporaryDirectory() as name:
+            simulator, campaign = Path(name, "detcd-sim"), Campaign({"swarm": ["swarm"]}, [])
+            check = f"assert (os.getpgrp(), os.getsid(0)) == (os.getpid(), {os.getsid(0)})"
+            simulator.write_text(f"#!{sys.executable}\nimport os\n{check}\nprint('1 passed')")
+            simulator.chmod(0o700)
+            run(campaign, Path(name), 1e-6, 1)
+            self.assertEqual(campaign.failures(), [])
