@@ -3,7 +3,7 @@
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use super::admission::{Admission, ArchiveState, WaitReason, decide};
+use super::admission::{Admission, ArchiveState, WaitReason, decide, must_remember_cluster};
 use super::reconcile::{Action, DOWN_AFTER, LEARNER_TIMEOUT, MemberStatus, Observation, Reconciler, RemovalReason};
 use super::recovery::Record;
 use super::{ClusterView, Report, SlotMember, State, Survey};
@@ -130,6 +130,19 @@ fn bootstrap_needs_the_same_roster_from_all_and_no_trace_of_a_cluster() {
     assert_eq!(run(&[ready(2), Report { state: State::Retired, ..ready(4) }], none), wait(WaitReason::NoQuorum(4)));
     assert_eq!(run(&[ready(2)], ArchiveState::HasBackup), wait(WaitReason::BackupExists));
     assert_eq!(run(&[ready(2)], ArchiveState::Unreadable), wait(WaitReason::ArchiveUnreadable));
+}
+
+#[test]
+fn empty_member_remembers_any_cluster_except_a_leaderless_bootstrap_that_it_follows() {
+    let first = cluster("Lvv", 3).survey.get(0).unwrap().clone();
+    let cases = [(id(1), None, true), (NEW_ID, None, true), (id(1), Some(id(0)), true), (id(1), None, false)];
+    let remembers = cases.map(|(id, leader, is_initial)| {
+        let view = ClusterView { leader, is_initial, ..first.view().unwrap().clone() };
+        let mut survey = Survey::default();
+        survey.record(0, Report { state: State::Running(view), ..first.clone() });
+        must_remember_cluster(&Report { id, ..empty(1, 3) }, &survey)
+    });
+    assert_eq!(remembers, [false, true, true, true]);
 }
 
 #[test]
