@@ -191,6 +191,8 @@ pub enum Mutant {
     WindowIgnoresBaseLatency,
     /// A connection is served until it has no waiting request.
     HeavyClientKeepsTurn,
+    /// A write whose caller has left fills the window until the next regular probe.
+    AbandonedWriteFillsWindow,
 }
 
 #[cfg(mutants)]

@@ -119,7 +119,10 @@ impl Window {
     }
 
     /// The caller of the newest proposal has left, and will not report its completion.
-    pub(super) const fn on_abandoned(&mut self) {
+    pub(super) fn on_abandoned(&mut self) {
+        if mutated!(AbandonedWriteFillsWindow) {
+            return;
+        }
         self.is_abandoned = true;
     }
 

@@ -84,10 +84,10 @@ pub fn run_scenario(seed: u64, mutant: Option<Mutant>, output: TraceOutput) -> R
 ///
 /// # Errors
 /// The next put was late.
-pub fn run_abandoned_write(seed: u64) -> Result<(), Violation> {
+pub fn run_abandoned_write(seed: u64, mutant: Option<Mutant>) -> Result<(), Violation> {
     run_on_thread(seed, move || async move {
         let options = super::liveness::options(seed, 3);
-        let run = Run::start(options, rng_for(seed, "load"), None, TraceOutput::Discard).await?;
+        let run = Run::start(options, rng_for(seed, "load"), mutant, TraceOutput::Discard).await?;
         run.cluster.worlds.iter().for_each(|world| world.machine().lock().faults.sync_millis = 5);
         let client = run.client(0, vec![0]);
         let put = pb::PutRequest { key: "k".into(), value: vec![0; 1 << 20].into(), ..Default::default() };

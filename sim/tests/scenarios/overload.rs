@@ -10,14 +10,16 @@ fn overload_costs_no_lease_leader_or_light_request() {
 
 #[test]
 fn abandoned_large_write_does_not_stall_its_member() {
-    (1..4).try_for_each(run_abandoned_write).unwrap();
+    (1..4).try_for_each(|seed| run_abandoned_write(seed, None)).unwrap();
 }
 
 #[cfg(mutants)]
 #[test]
 fn each_broken_shedding_rule_is_detected() {
-    use detcd_core::mutants::Mutant::{HeavyClientKeepsTurn, WindowIgnoresBaseLatency, WindowUnbounded};
+    use detcd_core::mutants::Mutant::*;
 
+    let mutant = detcd_sim::mutants::Mutant::Core(AbandonedWriteFillsWindow);
+    run_abandoned_write(1, Some(mutant)).expect_err("the mutant is detected");
     for mutant in [WindowUnbounded, WindowIgnoresBaseLatency, HeavyClientKeepsTurn] {
         let run = |seed| run_scenario(seed, Some(detcd_sim::mutants::Mutant::Core(mutant)), TraceOutput::Discard);
         let found = (1..30).find_map(|seed| Some((seed, run(seed).err()?)));
