@@ -4,8 +4,8 @@
 
 use core::time::Duration;
 
-use super::RequestId;
 use super::fair_queue::FairQueue;
+use super::{RequestId, shows_overload};
 
 pub(super) const TURNS: usize = 4;
 
@@ -42,10 +42,10 @@ impl<T> ListTurns<T> {
         self.taken -= usize::from(next.is_none());
         next
     }
-}
 
-/// Whether a read has waited so long for its first turn that it would probably not finish.
-#[must_use]
-pub fn is_too_late(waited: Duration, timeout: Duration) -> bool {
-    timeout / 2 < waited
+    /// Whether a read has waited so long for its first turn that it would probably not finish.
+    #[must_use]
+    pub fn is_too_late(&self, waited: Duration, timeout: Duration) -> bool {
+        timeout / 2 < waited && shows_overload(waited, self.queue.length)
+    }
 }

@@ -23,6 +23,7 @@ pub mod writes;
 const CLOSED_LOOP_MAX: u64 = 1_024;
 /// A connection with no more waiting requests is not the cause of an overload.
 const LIGHT_REQUESTS_MAX: usize = 16;
+const SHORT_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// Identifies a request. Within a connection, lower numbers are served first.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -34,4 +35,10 @@ pub struct RequestId {
 /// The longest wait that is accepted in a queue of this length. Once shedding has begun, a long queue helps no client.
 fn wait_max(timeout: Duration, length: u64, is_shedding: bool) -> Duration {
     if length <= CLOSED_LOOP_MAX && !is_shedding { timeout * 3 / 4 } else { timeout / 4 }
+}
+
+/// A short wait in a short queue is no overload. A request that it makes late just had little time left, and its caller
+/// expects a response or a timeout.
+fn shows_overload(waited: Duration, length: u64) -> bool {
+    SHORT_WAIT_MAX < waited || (LIGHT_REQUESTS_MAX as u64) < length
 }

@@ -331,9 +331,30 @@ fn short_deadlines_of_one_client_shed_no_other() {
         [true, false, true]
     );
     queue.wait(write(2, 700, 10), ());
-    queue.wait(write(3, 100, 1_000), ());
+    (100..120).for_each(|now| queue.wait(write(3, now, 1_000), ()));
     queue.on_applied(ms(710), slot);
     assert!(matches!([(); 2].map(|()| queue.poll(ms(710)).unwrap().1), [Verdict::Reject, Verdict::Propose(_)]));
+}
+
+#[test]
+fn write_near_its_deadline_is_rejected_only_after_a_long_wait() {
+    let verdicts = [10, 600].map(|timeout| {
+        let (mut queue, slot) = blocked_queue();
+        queue.wait(write(1, 100, timeout), ());
+        queue.on_applied(ms(99 + timeout), slot);
+        queue.poll(ms(99 + timeout)).unwrap().1
+    });
+    assert!(matches!(verdicts, [Verdict::Propose(_), Verdict::Reject]));
+}
+
+#[test]
+fn list_near_its_deadline_is_rejected_only_after_a_long_wait_or_in_a_long_queue() {
+    let are_late = [(10, 9, 10), (100, 9, 10), (10, 600, 1_000), (100, 600, 2_000)].map(|(lists, waited, timeout)| {
+        let mut turns = ListTurns::default();
+        (0..lists).for_each(|number| _ = turns.enter(id(0, number), ()));
+        turns.is_too_late(ms(waited), ms(timeout))
+    });
+    assert_eq!(are_late, [false, true, true, false]);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use super::backlog::Unread;
 use super::fair_queue::FairQueue;
 pub use super::window::Slot;
 use super::window::Window;
-use super::{LIGHT_REQUESTS_MAX, RequestId, wait_max};
+use super::{LIGHT_REQUESTS_MAX, RequestId, shows_overload, wait_max};
 
 /// The fixed cost of a write, in bytes.
 const OVERHEAD: u64 = 1 << 10;
@@ -196,8 +196,9 @@ impl<T> WriteQueue<T> {
             let is_overloaded = now < self.history(id.connection).sheds_until || self.window.time_for(now, 0).is_some();
             let margin =
                 if is_overloaded { (3 * self.window.target()).min(oldest.timeout / 2) } else { oldest.timeout / 8 };
-            if oldest.arrived + oldest.timeout < now + margin {
-                self.window.on_too_late(now.saturating_sub(oldest.arrived));
+            let waited = now.saturating_sub(oldest.arrived);
+            if oldest.timeout < waited + margin && (is_overloaded || shows_overload(waited, self.waiting())) {
+                self.window.on_too_late(waited);
                 self.remember(now, id.connection, true, false);
                 return self.queue.remove(id).map(|(_, waiter)| (waiter, Verdict::Reject));
             }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use detcd_common::status;
 use detcd_core::overload::RequestId;
 use detcd_core::overload::backlog::Unread;
-use detcd_core::overload::lists::{self, ListTurns};
+use detcd_core::overload::lists::ListTurns;
 use detcd_core::overload::writes::{Slot, Verdict, Write, WriteQueue};
 use detcd_io::clock::Instant;
 use detcd_io::coop;
@@ -281,7 +281,8 @@ impl Shedder {
         });
         if must_wait {
             let _ = receiver.await;
-            if deadline.is_some_and(|at| lists::is_too_late(arrived.elapsed(), at.saturating_duration_since(arrived))) {
+            let timeout = deadline.map(|deadline| deadline.saturating_duration_since(arrived));
+            if timeout.is_some_and(|timeout| lock(&self.lists).is_too_late(arrived.elapsed(), timeout)) {
                 self.record(Queue::Lists, connection);
                 return Err(status::from_propose_error(ProposeError::TooManyRequests));
             }
