@@ -62,8 +62,14 @@ async fn flooding_clients_are_rejected_while_light_clients_are_served() {
     for _ in 0..CONNECTIONS {
         let url = format!("http://127.0.0.1:{}", node.test_dir.client_port);
         let client = flooders.spawn(KvClient::connect(url)).await.unwrap().unwrap();
-        (0..REQUESTS_PER_CONNECTION)
-            .for_each(|_| drop(flooders.spawn(flood(client.clone(), Some(DEADLINE), Arc::clone(&rejections)))));
+        for number in 0..REQUESTS_PER_CONNECTION {
+            let requests = flood(client.clone(), Some(DEADLINE), Arc::clone(&rejections));
+            flooders.spawn(async move {
+                // A first burst would be proposed whole. On a slow machine, its apply outlasts the request timeout.
+                tokio::time::sleep(DEADLINE * number as u32 / REQUESTS_PER_CONNECTION as u32).await;
+                requests.await;
+            });
+        }
     }
     let (started, mut served, mut failures) = (Instant::now(), 0, Vec::new());
     while served < 2 && started.elapsed() < TIMEOUT {
