@@ -89,7 +89,7 @@ help:
 	@awk -F ':.*## ' '/^##@ / { printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } /^[a-z-]+:.*## / { printf "  %-18s %s\n", $$1, $$2 }' Makefile
 
 # One cargo call, so that shared libraries are built once.
-bench bench-kubernetes bench-smoke bench-startup: PROGRAMS += detcd-bench
+bench bench-kubernetes bench-overload bench-sick bench-smoke bench-startup: PROGRAMS += detcd-bench
 
 ##@ Build and run
 

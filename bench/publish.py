@@ -76,6 +76,7 @@ def main() -> None:
     failed = [part for part in due if not measure(parts[part], reports[part])]
     if missing := [part for part, report in reports.items() if not report.exists()]:
         print(f"The reports are in {directory}. The pages are unchanged, because it lacks {', '.join(missing)}.")
+        print("To reuse the reports of an earlier run, pass the same ETCD, ROUNDS and DATASET.")
     else:
         try:
             write_pages(Reports({part: report.read_text() for part, report in reports.items()}), args.commit)
