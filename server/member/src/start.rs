@@ -212,17 +212,14 @@ fn spawn_agent<B: Backend>(agent: Arc<Agent<B>>, member: &ServerContext<B>, inbo
     });
 }
 
-/// Starts the password hashing threads: one per two CPUs, plus one for suspected brute-force attempts. All run at a
-/// lower priority than request handling.
+/// Starts the password hashing threads: one per two CPUs, plus one for suspected brute-force attempts.
+///
+/// Only the guesses run at a low priority. Valid logins would otherwise time out on a saturated CPU.
 fn spawn_password_workers<B: Backend, R: Runtime<B>>(runtime: &mut R, member: &ServerContext<B>) -> io::Result<()> {
-    let lower_priority: fn() = R::lower_priority;
     let worker = |lane: Lane, verify: Verify| {
         let passwords = member.auth().passwords().clone();
         let driver = member.driver().clone();
-        async move {
-            lower_priority();
-            passwords.run_worker(lane, verify, driver.stopped()).await;
-        }
+        async move { passwords.run_worker(lane, verify, driver.stopped()).await }
     };
     for _ in 0..R::cpus().div_ceil(2) {
         runtime.run_blocking("detcd-password", worker(Lane::Normal, verify))?;

@@ -381,6 +381,14 @@ async fn wrong_password_flood_does_not_block_valid_logins() {
     }
 }
 
+/// At a lower priority, logins would time out on a saturated CPU.
+#[tokio::test]
+async fn valid_logins_run_at_normal_priority() {
+    let directory = tempfile::tempdir().unwrap();
+    let (_test_dir, member, ..) = start_with_auth(directory.path()).await;
+    assert_eq!(member.niceness("detcd-password"), member.niceness("detcd-store"));
+}
+
 /// Wrong passwords are delayed on purpose, so a slow-request line for each would mean a thousand lines per second.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn abandoned_logins_are_reported_without_flooding_the_log() {

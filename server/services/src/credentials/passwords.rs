@@ -1,7 +1,7 @@
 //! Password hashing and verification with bcrypt.
 //!
 //! bcrypt deliberately costs tens of milliseconds of CPU time, so it runs on dedicated workers and never on request
-//! tasks. The binary runs a few of these workers on low-priority threads.
+//! tasks. The binary runs these workers on half of the CPUs.
 //!
 //! Users are served round-robin. A flood of wrong passwords for one user delays only that user, and gets only idle CPU
 //! time. Verification results are cached, so a fleet of clients that reconnects at once is admitted immediately, and
