@@ -101,17 +101,12 @@ pub(crate) async fn run_member<D: Disk, B: Backend, H: Runtime<B>>(
     let Assembled { mut driver, writer, committer, snapshot_workers, compactor, fanout, lessor, .. } = parts;
     let SnapshotWorkers { copier, installer, snapshot_sender, entry_reader } = snapshot_workers;
     let disk = writer.disk().clone();
-    let lower_priority: fn() = H::lower_priority;
-    let install_worker = async move {
-        lower_priority();
-        installer.run().await;
-    };
     let (writer, wal_done) = with_done_signal(writer.run());
     host.run_wal_writer("detcd-wal", writer).map_err(Failure::Process)?;
     let writers_done = [
         wal_done,
         spawn_tracked(host, "detcd-store", committer.run())?,
-        spawn_tracked(host, "detcd-install", install_worker)?,
+        spawn_tracked(host, "detcd-install", installer.run())?,
         spawn_tracked(host, "detcd-compact", compactor.run(disk.clone(), config.data.paths.key_index()))?,
     ];
     // These workers exit when their handles are dropped, and need no shutdown step.

@@ -105,10 +105,8 @@ impl Fixture {
         reader.await.unwrap();
         cluster.nodes[lagging].test_dir.wait_for_log("applied snapshot").await;
         cluster.nodes[lagging].test_dir.wait_for_log(r#""format":"Rows""#).await;
-        assert!(
-            0 < cluster.nodes[lagging].process.as_ref().unwrap().niceness("detcd-install"),
-            "the install thread has low priority"
-        );
+        let process = cluster.nodes[lagging].process.as_ref().unwrap();
+        assert_eq!(process.niceness("detcd-install"), process.niceness("detcd-store"), "quorum may need this member");
         cluster.nodes[lagging].kill();
         cluster.nodes[lagging].start().await;
         assert!(written <= cluster.wait_for_convergence().await);
