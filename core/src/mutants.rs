@@ -193,6 +193,8 @@ pub enum Mutant {
     HeavyClientKeepsTurn,
     /// A write whose caller has left fills the window until the next regular probe.
     AbandonedWriteFillsWindow,
+    /// The window is not probed with a no-op while only large writes wait.
+    LostWriteFillsWindow,
 }
 
 #[cfg(mutants)]

@@ -304,6 +304,20 @@ fn lost_large_proposal_delays_only_large_probes() {
     assert_eq!([write(0, 100, 7_000), large_write(100)].map(probe_millis), [Some(150), Some(1_652)]);
 }
 
+#[test]
+fn noop_probes_release_a_large_write_but_acknowledge_no_later_one() {
+    let mut queue = WriteQueue::default();
+    assert!(queue.admit(large_write(0), false).is_some());
+    assert!(queue.poll_noop_probe(ms(150)).is_none(), "no write waits");
+    (200..202).for_each(|now| queue.wait(large_write(now), ()));
+    let probes: Vec<_> = (210..600).filter_map(|now| queue.poll_noop_probe(ms(now))).collect();
+    let releases = |slot| {
+        queue.on_failed(ms(600), slot);
+        queue.poll(ms(600)).is_some()
+    };
+    assert_eq!(probes.into_iter().map(releases).collect::<Vec<_>>(), [true, false, false]);
+}
+
 /// Offers a write that has been unread since 50 ms.
 fn sheds_unread(queue: &mut WriteQueue<()>, write: Write) -> bool {
     let mut backlog = Backlog::default();

@@ -5,7 +5,8 @@
 //! time to measure it.
 //!
 //! The Raft log is a FIFO queue, so a completion acknowledges all earlier proposals too. If the newest was lost or
-//! abandoned, no completion may follow, so a *probe* is sent beyond the window. Costs are in bytes.
+//! abandoned, no completion may follow, so a *probe* is sent beyond the window: a waiting write, or a no-op if that is
+//! large. Costs are in bytes.
 
 use core::time::Duration;
 
@@ -60,12 +61,13 @@ struct Throughput {
 #[derive(Debug, Default)]
 pub(super) struct Window {
     size: u64,
-    sent: u64,
+    newest: Slot,
     last: Completion,
     /// No proposal in flight is older.
     oldest: Duration,
     probe_at: Duration,
     large_probe_at: Duration,
+    noop_probe_at: Duration,
     /// No caller waits for the newest proposal.
     is_abandoned: bool,
     early_probes: u32,
@@ -92,7 +94,7 @@ impl Window {
     }
 
     const fn in_flight(&self) -> u64 {
-        self.sent - self.last.slot.position
+        self.newest.position - self.last.slot.position
     }
 
     pub(super) fn has_capacity(&self) -> bool {
@@ -116,6 +118,15 @@ impl Window {
 
     pub(super) const fn needs_early_probe(&self) -> bool {
         self.is_abandoned && self.early_probes < EARLY_PROBES_MAX
+    }
+
+    /// If a no-op is due, returns the proposal that its completion acknowledges.
+    pub(super) fn send_noop_probe(&mut self, now: Duration) -> Option<Slot> {
+        if now < self.probe_at.max(self.noop_probe_at) || mutated!(LostWriteFillsWindow) {
+            return None;
+        }
+        self.noop_probe_at = now + self.target().min(PROBE_INTERVAL_MAX);
+        Some(self.newest)
     }
 
     /// The caller of the newest proposal has left, and will not report its completion.
@@ -162,11 +173,13 @@ impl Window {
         }
         self.early_probes =
             if self.has_capacity() { 0 } else { self.early_probes + u32::from(self.needs_early_probe()) };
-        (self.sent, self.is_abandoned) = (self.sent + cost, false);
+        self.is_abandoned = false;
         self.probe_at = now + self.target().min(PROBE_INTERVAL_MAX);
         // Large probes add at most 1 MB per second.
         self.large_probe_at = self.large_probe_at.max(self.probe_at + Duration::from_micros(cost));
-        Slot { sent_at: now, position: self.sent, ahead, ahead_since: self.oldest.max(self.last.at) }
+        let position = self.newest.position + cost;
+        self.newest = Slot { sent_at: now, position, ahead, ahead_since: self.oldest.max(self.last.at) };
+        self.newest
     }
 
     /// Returns the time since the previous acknowledgement, unless that has covered this proposal.

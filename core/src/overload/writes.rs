@@ -211,6 +211,12 @@ impl<T> WriteQueue<T> {
         Some((waiter, self.propose(now, write)))
     }
 
+    /// Call it after [`Self::poll`]. If it returns a slot, propose a no-op. Once that is applied, the slot's proposal
+    /// is no longer in flight: pass the slot to [`Self::on_failed`].
+    pub fn poll_noop_probe(&mut self, now: Duration) -> Option<Slot> {
+        if self.waiting() == 0 { None } else { self.window.send_noop_probe(now) }
+    }
+
     fn propose(&mut self, now: Duration, write: Write) -> Verdict {
         self.newest = Some(write.id);
         Verdict::Propose(self.window.send(now, OVERHEAD + write.bytes))

@@ -303,6 +303,12 @@ pub fn encode(ticket: Ticket, info: AuthInfo, field: Field, message: &impl prost
     out.freeze()
 }
 
+/// A request that changes nothing, and that etcd can apply too: it lists the alarms.
+#[must_use]
+pub fn encode_noop(ticket: Ticket) -> Bytes {
+    encode(ticket, AuthInfo::default(), Field::Alarm, &pb::AlarmRequest::default())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,14 +1,12 @@
 //! Turns the services' requests into Raft inputs.
 
-use detcd_core::auth::AuthInfo;
 use detcd_core::ids::MemberId;
 use detcd_core::raft::role::Role;
 use detcd_core::raft::{EntryKind, Input, Timer};
-use detcd_proto::etcdserverpb::AlarmRequest;
 
 use super::Driver;
 use crate::clock::Instant;
-use crate::codec::entry::{Field, encode};
+use crate::codec::entry::encode_noop;
 use crate::handle::{Progress, ProposeError, Request};
 use crate::limits;
 use crate::stats::add;
@@ -79,8 +77,7 @@ impl<B: Backend> Driver<B> {
     pub(super) fn on_wal_damaged(&mut self) {
         self.durability.snapshot_in_new_segment();
         let ticket = self.handle.ticket();
-        // Listing the alarms changes nothing.
-        let payload = encode(ticket, AuthInfo::default(), Field::Alarm, &AlarmRequest::default());
+        let payload = encode_noop(ticket);
         if self.has_space_for(EntryKind::Normal, &payload) {
             self.propose(Input::Proposed { ticket, kind: EntryKind::Normal, payload, only_in: None });
         }

@@ -13,6 +13,7 @@ use detcd_core::overload::backlog::Unread;
 use detcd_core::overload::lists::ListTurns;
 use detcd_core::overload::writes::{Slot, Verdict, Write, WriteQueue};
 use detcd_io::clock::Instant;
+use detcd_io::codec::entry;
 use detcd_io::coop;
 use detcd_io::handle::{DriverHandle, ProposeError};
 use detcd_io::memory::{Consumer, MemoryBudget};
@@ -22,6 +23,7 @@ use tonic::{Request, Status};
 
 use super::timeline::Timeline;
 use super::timeout;
+use crate::task;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long after a rejection its host is still named. Longer than the usual scrape intervals.
@@ -186,8 +188,24 @@ impl Shedder {
             while 0 < self.waiting_writes() {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 self.advance_writes(None, false);
+                if driver.state().leader().is_some()
+                    && let Some(slot) = lock(&self.writes).poll_noop_probe(self.epoch.elapsed())
+                {
+                    task::spawn(Arc::clone(&self).probe_with_noop(driver.clone(), slot));
+                }
             }
             self.is_polling.store(false, Ordering::Relaxed);
+        }
+    }
+
+    /// A probe can be lost too, so several may be in flight. Their interval and timeout limit them to about 50.
+    async fn probe_with_noop(self: Arc<Self>, driver: DriverHandle, slot: Slot) {
+        let ticket = driver.ticket();
+        let proposal = driver.propose(ticket, entry::encode_noop(ticket));
+        if matches!(tokio::time::timeout(self.request_timeout, proposal).await, Ok(Ok(_))) {
+            // If the write was only slow, its own task must report first, or its latency would not be measured.
+            tokio::time::sleep(POLL_INTERVAL).await;
+            self.advance_writes(Some(slot), false);
         }
     }
 
