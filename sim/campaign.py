@@ -37,7 +37,9 @@ SCRIPTED = Path(__file__).with_name("scripted-mutants.txt").read_text().split()
 # What the simulator and the fuzzers are built from.
 CODE = ["Cargo.toml", "Cargo.lock", "core", "io", "proto", "server", "sim", "fuzz", "tests/src", ":!*.md"]
 SEEDS_PER_JOB = 30
-FUZZ_SECONDS = 30
+# A short first round reaches every target. Later ones are long, because each begins by replaying the corpus.
+FIRST_FUZZ_SECONDS = 30
+FUZZ_SECONDS = 300
 # The hardest mutants take about a tenth of this.
 MUTANT_SEEDS_MAX = 6000
 JOB_TIMEOUT_SECONDS = 1800
@@ -50,12 +52,14 @@ class Job:
     seed: int
     # CPU time, so that a busy machine does not inflate the core-hours.
     seconds: float = 0
-    # Seeds, or fuzz inputs.
+    # Seeds, or new fuzz inputs.
     count: int = 0
     virtual_seconds: int = 0
     unreached: list[str] | None = None
     is_found: bool = False
     is_failed: bool = False
+    # A fuzzer's time limit. For other jobs, it is only the scheduler's estimate.
+    planned_seconds: int = FIRST_FUZZ_SECONDS
 
     @property
     def log(self) -> str:
@@ -65,7 +69,7 @@ class Job:
         simulator, scenarios = str(directory / "detcd-sim"), str(directory / "scenarios")
         seeds = ["--seed", str(self.seed), "--count", str(SEEDS_PER_JOB)]
         if self.track == "fuzz":
-            return ["env", f"FUZZERS={directory / 'fuzzers'}", "fuzz/run.sh", self.name, str(FUZZ_SECONDS)]
+            return ["env", f"FUZZERS={directory / 'fuzzers'}", "fuzz/run.sh", self.name, str(self.planned_seconds)]
         if self.name in SCRIPTED:
             return [scenarios, self.name]
         if self.track == "mutants":
@@ -87,6 +91,7 @@ class Job:
         if self.track == "fuzz":
             self.count = number(r"number_of_executed_units: (\d+)")
             self.is_failed = status != 0 or self.count == 0
+            self.count = max(0, self.count - number(r"^#(\d+)\s+INITED"))
         elif self.track == "mutants" and self.name not in SCRIPTED:
             self.count = number(r"\| (\d+) \|") or SEEDS_PER_JOB
             self.is_found = "1 found, 0 missed" in output
@@ -118,7 +123,7 @@ class Campaign:
 
         def spent(track: str, name: str | None = None) -> float:
             started = [job for job in running if job.track == track and name in (None, job.name)]
-            return seconds(self.jobs(track, name)) + FUZZ_SECONDS * len(started)
+            return seconds(self.jobs(track, name)) + sum(job.planned_seconds for job in started)
 
         def is_open(track: str, name: str) -> bool:
             # A fuzzer would only find the same failure again.
@@ -127,7 +132,10 @@ class Campaign:
 
         for track in sorted(self.plan, key=lambda track: spent(track) / SHARES[track]):
             if names := [name for name in self.plan[track] if is_open(track, name)]:
-                return Job(track, min(names, key=lambda name: spent(track, name)), secrets.randbits(48))
+                job = Job(track, min(names, key=lambda name: spent(track, name)), secrets.randbits(48))
+                if track == "fuzz" and self.jobs(track, job.name):
+                    job.planned_seconds = FUZZ_SECONDS
+                return job
         return None
 
     def failures(self) -> list[str]:

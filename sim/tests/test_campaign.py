@@ -29,6 +29,12 @@ class CampaignTest(unittest.TestCase):
         for track, name in [("liveness", "liveness"), ("fuzz", "wal"), ("mutants", "engine.Bug"), ("mutants", "broken_backup")]:
             self.assertTrue(play(Campaign({track: [name]}, []), 1, 0, "test result: ok. 0 passed").failures(), name)
 
+    def test_fuzzer_gets_time_beyond_the_replay_of_its_corpus(self):
+        campaign = play(Campaign({"fuzz": ["wal"]}, []), 1, 0, "#700\tINITED\nnumber_of_executed_units: 700")
+        play(campaign, 1, 0, "#700\tINITED\nnumber_of_executed_units: 705")
+        self.assertEqual([(job.command(Path())[-1], job.count) for job in campaign.done], [("30", 0), ("300", 5)])
+        self.assertEqual(campaign.failures(), [])
+
     def test_mutant_is_searched_until_it_is_found_or_missed(self):
         found = play(Campaign({"mutants": ["engine.Bug"]}, []), 9, 0, "| `Bug` | x | 7 | Watch |\n1 found, 0 missed")
         self.assertEqual(([job.count for job in found.done], found.failures()), ([7], []))
