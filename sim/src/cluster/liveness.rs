@@ -113,7 +113,7 @@ pub(super) struct Run {
     rng: Entropy,
     size: usize,
     /// At the start.
-    leader: usize,
+    pub(super) leader: usize,
     clients: Vec<Arc<BalancedClient>>,
     pub(super) samples: Arc<Mutex<Vec<Sample>>>,
 }

@@ -98,6 +98,27 @@ pub fn run_abandoned_write(seed: u64, mutant: Option<Mutant>) -> Result<(), Viol
     })?
 }
 
+/// A follower forwards a large put to a leader that dies. Its caller still waits, but the next put must not.
+pub fn run_lost_write(seed: u64, mutant: Option<Mutant>) -> Result<(), Violation> {
+    run_on_thread(seed, move || async move {
+        let options = super::liveness::options(seed, 3);
+        let mut run = Run::start(options, rng_for(seed, "load"), mutant, TraceOutput::Discard).await?;
+        let (client, term) = (run.client(0, vec![(run.leader + 1) % 3]), run.term());
+        let put = pb::PutRequest { key: "k".into(), value: vec![0; 1_500_000].into(), ..Default::default() };
+        run.cluster.net.partition(&[((run.leader + 1) % 3, run.leader)]);
+        let (first_client, first_put) = (Arc::clone(&client), put.clone());
+        tokio::spawn(async move { first_client.call(Some(first_put), DURATION).await });
+        run.cluster.run_for(Duration::from_millis(50)).await?;
+        run.cluster.worlds[run.leader].decommission().await;
+        run.cluster.net.partition(&[]);
+        while run.term() == term {
+            run.cluster.run_for(Duration::from_millis(10)).await?;
+        }
+        let next = client.call(Some(put), Duration::from_millis(400)).await;
+        require(matches!(next, Ok(2)), || format!("the next put got {next:?}"))
+    })?
+}
+
 async fn overload(run: &mut Run, scenario: Scenario) -> Result<(), Violation> {
     let (holders, watches) = run.hold_leases_and_watches(Duration::from_secs(TTL_SECONDS / 2)).await;
     for world in &run.cluster.worlds {

@@ -1,6 +1,6 @@
 //! Load beyond the disks' bandwidth. `OVERLOAD=500 SEED=1` runs a campaign, and a single run prints its trace.
 
-use detcd_sim::cluster::overload::{run_abandoned_write, run_scenario};
+use detcd_sim::cluster::overload::{run_abandoned_write, run_lost_write, run_scenario};
 use detcd_sim::record::TraceOutput;
 
 #[test]
@@ -13,6 +13,11 @@ fn abandoned_large_write_does_not_stall_its_member() {
     (1..4).try_for_each(|seed| run_abandoned_write(seed, None)).unwrap();
 }
 
+#[test]
+fn large_write_that_a_failover_loses_does_not_stall_its_member() {
+    (1..4).try_for_each(|seed| run_lost_write(seed, None)).unwrap();
+}
+
 #[cfg(mutants)]
 #[test]
 fn each_broken_shedding_rule_is_detected() {
@@ -20,6 +25,8 @@ fn each_broken_shedding_rule_is_detected() {
 
     let mutant = detcd_sim::mutants::Mutant::Core(AbandonedWriteFillsWindow);
     run_abandoned_write(1, Some(mutant)).expect_err("the mutant is detected");
+    let mutant = detcd_sim::mutants::Mutant::Core(LostWriteFillsWindow);
+    assert!((1..4).any(|seed| run_lost_write(seed, Some(mutant)).is_err()), "{mutant:?} was not detected");
     for mutant in [WindowUnbounded, WindowIgnoresBaseLatency, HeavyClientKeepsTurn] {
         let run = |seed| run_scenario(seed, Some(detcd_sim::mutants::Mutant::Core(mutant)), TraceOutput::Discard);
         let found = (1..30).find_map(|seed| Some((seed, run(seed).err()?)));
