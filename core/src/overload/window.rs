@@ -122,7 +122,10 @@ impl Window {
 
     /// If a no-op is due, returns the proposal that its completion acknowledges.
     pub(super) fn send_noop_probe(&mut self, now: Duration) -> Option<Slot> {
-        if now < self.probe_at.max(self.noop_probe_at) || mutated!(LostWriteFillsWindow) {
+        if mutated!(LostWriteFillsWindow) {
+            return None;
+        }
+        if now < self.probe_at.max(self.noop_probe_at) {
             return None;
         }
         self.noop_probe_at = now + self.target().min(PROBE_INTERVAL_MAX);
