@@ -46,15 +46,20 @@ def fingerprint(command: str) -> str:
     return digest.hexdigest()[:8]
 
 
-def measure(command: str, report: Path) -> bool:
-    """Returns whether the command succeeded."""
+def measure(command: str, report: Path) -> None:
+    """Keeps the exit status beside the report, for a resumed run."""
     print(command, flush=True)
     result = subprocess.run(shlex.split(command), cwd="tests/conformance", stdout=subprocess.PIPE, check=False)
     # A drill also fails if detcd misses a goal. Such figures must be published too.
     if not result.stdout or result.returncode < 0:
         sys.exit(f"failed to measure {report.stem}; the same command resumes")
+    report.with_suffix(".status").write_text(str(result.returncode))
     report.write_bytes(result.stdout)
-    return result.returncode == 0
+
+
+def has_failed(report: Path) -> bool:
+    status = report.with_suffix(".status")
+    return status.exists() and status.read_text() != "0"
 
 
 def main() -> None:
@@ -73,7 +78,9 @@ def main() -> None:
     directory.mkdir(parents=True, exist_ok=True)
     reports = {part: directory / f"{part}-{fingerprint(command)}.md" for part, command in parts.items()}
     due = [args.only] if args.only else [part for part, report in reports.items() if not report.exists()]
-    failed = [part for part in due if not measure(parts[part], reports[part])]
+    for part in due:
+        measure(parts[part], reports[part])
+    failed = [part for part in (due if args.only else parts) if has_failed(reports[part])]
     if missing := [part for part, report in reports.items() if not report.exists()]:
         print(f"The reports are in {directory}. The pages are unchanged, because it lacks {', '.join(missing)}.")
         print("To reuse the reports of an earlier run, pass the same ETCD, ROUNDS and DATASET.")

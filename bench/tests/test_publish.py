@@ -43,5 +43,10 @@ class PublishTest(unittest.TestCase):
 
     def test_missed_goal_fails_the_run(self):
         self.install("go", "exit 1")
-        with self.assertRaisesRegex(SystemExit, "missed a goal: sick, overload, leases"):
+        for _ in ("first", "resumed"):
+            with self.assertRaisesRegex(SystemExit, "missed a goal: sick, overload, leases"):
+                self.measured_parts()
+        self.install("go", "true")
+        self.measured_parts("--only=sick")
+        with self.assertRaisesRegex(SystemExit, "missed a goal: overload, leases"):
             self.measured_parts()
