@@ -63,8 +63,8 @@ impl<D: Disk> EntryReader<D> {
     /// The first entry was purged ([`WalError::FileNotFound`]) or cannot be read.
     pub async fn read(&mut self, range: EntryRange, bytes_max: u64) -> Result<Vec<Entry>, WalError> {
         let files = self.disk.list(&self.dir).await.map_err(Fault::disk("list", &self.dir))?;
-        let names: Vec<SegmentName> = files.iter().filter_map(|file| SegmentName::parse(file.to_str()?)).collect();
-        let names = select_segments(&self.dir, &names, range.first)?;
+        let all: Vec<SegmentName> = files.iter().filter_map(|file| SegmentName::parse(file.to_str()?)).collect();
+        let names = select_segments(&self.dir, &all, range.first)?;
         let cursor = self.take_cursor(range.first, names[0]);
         let mut batch = Batch { range, entries: Vec::new(), bytes_left: bytes_max };
         for &segment in names.iter().filter(|name| cursor.segment <= **name) {
@@ -80,8 +80,13 @@ impl<D: Disk> EntryReader<D> {
                 Err(_) => break,
             }
         }
-        if batch.entries.is_empty() {
-            return Err(WalError::FileNotFound { dir: self.dir.clone(), index: range.first.0 });
+        // As in etcd, a replay does not check the index in a segment's name. A stray file must not hide entries.
+        let mut earlier = all.iter().filter(|name| **name < names[0]);
+        while batch.entries.is_empty() {
+            let Some(&segment) = earlier.next_back() else {
+                return Err(WalError::FileNotFound { dir: self.dir.clone(), index: range.first.0 });
+            };
+            self.read_segment(Cursor::at_start(segment), &mut batch).await?;
         }
         Ok(batch.entries)
     }
