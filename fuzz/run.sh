@@ -13,6 +13,13 @@ dict=()
 # shellcheck disable=SC2207
 inputs=("corpus/$target" "seeds/$target" $(golden "$target"))
 options=(-max_total_time="$seconds" -max_len=65536 -print_final_stats=1 "${dict[@]}")
+# Some targets start members. A fuzzer exits without removing their data directories.
+TMPDIR=$(mktemp -d)
+export TMPDIR
+trap 'rm -rf "$TMPDIR"' EXIT
 # FUZZERS is a directory of targets that are already built.
-[ -z "${FUZZERS:-}" ] || exec "$FUZZERS/$target" -artifact_prefix="artifacts/$target/" "${options[@]}" "${inputs[@]}"
-exec cargo +nightly fuzz run "$target" "${inputs[@]}" -- "${options[@]}"
+if [ -n "${FUZZERS:-}" ]; then
+  "$FUZZERS/$target" -artifact_prefix="artifacts/$target/" "${options[@]}" "${inputs[@]}"
+else
+  cargo +nightly fuzz run "$target" "${inputs[@]}" -- "${options[@]}"
+fi

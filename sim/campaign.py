@@ -5,6 +5,7 @@ interrupted campaign loses only its running jobs.
 """
 
 import argparse
+import contextlib
 import dataclasses
 import fcntl
 import hashlib
@@ -218,6 +219,12 @@ def reaped_cpu_seconds() -> float:
     return usage.ru_utime + usage.ru_stime
 
 
+def terminate(process: subprocess.Popen[bytes]) -> None:
+    """Signals the whole job: a fuzzer is the child of a script that cleans up after it."""
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGTERM)
+
+
 def run(campaign: Campaign, directory: Path, core_seconds: float, cores: int) -> None:
     running: dict[subprocess.Popen[bytes], tuple[Job, float]] = {}
     try:
@@ -236,7 +243,7 @@ def run(campaign: Campaign, directory: Path, core_seconds: float, cores: int) ->
             for process, (job, started) in list(running.items()):
                 before = reaped_cpu_seconds()
                 if time.monotonic() - started > JOB_TIMEOUT_SECONDS:
-                    process.kill()
+                    terminate(process)
                 if process.poll() is not None:
                     job.seconds = reaped_cpu_seconds() - before
                     del running[process]
@@ -244,7 +251,7 @@ def run(campaign: Campaign, directory: Path, core_seconds: float, cores: int) ->
                     campaign.done.append(job)
     finally:
         for process in running:
-            process.kill()
+            terminate(process)
 
 
 def record(job: Job, status: int, directory: Path) -> None:

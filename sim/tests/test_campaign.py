@@ -1,7 +1,9 @@
 """Tests the campaign's scheduling, verdicts and ledger."""
 
+import itertools
 import os
 import shutil
+import subprocess
 import sys
 import tempfile
 import unittest
@@ -35,6 +37,14 @@ class CampaignTest(unittest.TestCase):
         self.assertEqual([(job.command(Path())[-1], job.count) for job in campaign.done], [("30", 0), ("300", 5)])
         self.assertEqual(campaign.failures(), [])
 
+    def test_fuzzer_leaves_no_temporary_files(self):
+        with tempfile.TemporaryDirectory() as name:
+            fuzzer = Path(name, "wal")
+            fuzzer.write_text('#!/bin/sh\nmkdir "$TMPDIR/member" && exit 77')
+            fuzzer.chmod(0o700)
+            status = subprocess.call(["fuzz/run.sh", "wal", "1"], env={**os.environ, "FUZZERS": name, "TMPDIR": name})
+            self.assertEqual((status, os.listdir(name)), (77, ["wal"]))
+
     def test_mutant_is_searched_until_it_is_found_or_missed(self):
         found = play(Campaign({"mutants": ["engine.Bug"]}, []), 9, 0, "| `Bug` | x | 7 | Watch |\n1 found, 0 missed")
         self.assertEqual(([job.count for job in found.done], found.failures()), ([7], []))
@@ -62,6 +72,16 @@ class CampaignTest(unittest.TestCase):
             campaign = Campaign({"swarm": ["swarm"]}, [])
             run(campaign, Path(name), 1e-6, 1)
             self.assertEqual(seconds(campaign.done), 7)
+
+    def test_timeout_signals_the_children_of_a_job(self):
+        with tempfile.TemporaryDirectory() as name:
+            simulator, campaign = Path(name, "detcd-sim"), Campaign({"swarm": ["swarm"]}, [])
+            simulator.write_text(f"#!/bin/sh\ntrap : TERM\nsh -c ': >{name}/started; exec sleep 60'\necho child: $?")
+            simulator.chmod(0o700)
+            clock = itertools.chain([0], iter(lambda: Path(name, "started").exists() * 1e6, None))
+            with mock.patch("campaign.time.monotonic", side_effect=clock):
+                run(campaign, Path(name), 1e-6, 1)
+            self.assertIn("child: 143", Path(name, *campaign.failures()).read_text())
 
     def test_job_has_its_own_process_group_in_the_same_session(self):
         with tempfile.TemporaryDirectory() as name:
