@@ -107,7 +107,7 @@ impl Cluster {
 
     /// Creates the operator that changes the membership.
     pub(super) fn operator(&self, context: &ClientContext) -> Operator {
-        Operator::new(context, self.net.clone(), self.worlds.iter().map(World::command_sender).collect())
+        Operator::new(context, self.net.clone(), &self.worlds)
     }
 
     /// Clears the faults of all machines.

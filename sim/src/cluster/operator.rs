@@ -22,11 +22,14 @@ use madsim::time::Instant;
 use tokio::sync::mpsc;
 use tonic::Status;
 
+use super::store_faults::is_needed_for_repair;
 use crate::clients::context::ClientContext;
 use crate::clients::link::Link;
+use crate::machine::Machine;
 use crate::member::net::{Net, initial_member_ids};
 use crate::member::node_config::peer_url;
 use crate::member::operator_commands::OperatorAction;
+use crate::member::world::World;
 use crate::random::{chance, pick, rng_for};
 use crate::record::Trace;
 use crate::scenario::cluster::MembershipChanges;
@@ -67,6 +70,7 @@ pub(crate) struct Operator {
     net: Net,
     slots: Vec<SlotState>,
     orders: Vec<mpsc::UnboundedSender<OperatorAction>>,
+    machines: Vec<Machine>,
     initial_members: Vec<MemberId>,
     /// Members that are known to have been removed.
     removed: BTreeSet<MemberId>,
@@ -80,9 +84,8 @@ pub(crate) struct Operator {
 type RequestResult = Result<(), Status>;
 
 impl Operator {
-    /// Creates the operator of a run. `orders` has one channel per slot, to the task that supervises that slot's
-    /// member.
-    pub(crate) fn new(context: &ClientContext, net: Net, orders: Vec<mpsc::UnboundedSender<OperatorAction>>) -> Self {
+    /// Creates the operator of a run. `worlds` has one element per slot.
+    pub(crate) fn new(context: &ClientContext, net: Net, worlds: &[World]) -> Self {
         let options = &context.options;
         let initial_members = initial_member_ids(options.cluster.members);
         let initial_state =
@@ -91,7 +94,8 @@ impl Operator {
             slots: (0..net.slot_count()).map(initial_state).collect(),
             link: context.link(),
             net,
-            orders,
+            orders: worlds.iter().map(World::command_sender).collect(),
+            machines: worlds.iter().map(|world| world.machine().clone()).collect(),
             initial_members,
             removed: BTreeSet::new(),
             changes: options.cluster.membership_changes,
@@ -310,10 +314,10 @@ impl Operator {
         others.all(|other| has_same_voters(other) == Some(true))
     }
 
-    /// Destroys a member's machine, unless an earlier request may still take effect.
+    /// Destroys a member's machine, unless an earlier request may still take effect, or a repair needs its store.
     fn lose_machine(&mut self, id: MemberId, membership: &Membership, cluster: u64) {
         let Some(slot) = self.slots.iter().position(|state| *state == SlotState::Occupied(id)) else { return };
-        if Instant::now() < self.indeterminate_until {
+        if Instant::now() < self.indeterminate_until || is_needed_for_repair(&self.machines, slot) {
             return;
         }
         self.trace.log(|| format!("operator: {id} at {slot} is lost"));

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use super::members::Cluster;
-use super::store_faults::has_other_copy;
+use super::store_faults::is_needed_for_repair;
 use crate::check::Violation;
 use crate::check::consensus::ConsensusLedger;
 use crate::check::replay::applied_index;
@@ -199,12 +199,7 @@ impl Orchestrator {
     }
 
     fn lose_volume_if_tolerated(&self, slot: usize) {
-        let needs_this_copy = |other: usize| {
-            other != slot
-                && !self.machines[other].is_store_intact()
-                && !has_other_copy(&self.machines, other, Some(slot))
-        };
-        if !self.tolerates_loss(slot) || (0..self.machines.len()).any(needs_this_copy) {
+        if !self.tolerates_loss(slot) || is_needed_for_repair(&self.machines, slot) {
             return;
         }
         self.lose_volume(slot);

@@ -27,8 +27,9 @@ pub(super) async fn run(options: Options, machines: Vec<Machine>, deadline: Inst
             StoreCorrupter::new(machines[slot as usize].clone(), rng_for(options.seed ^ slot << 56, "pages")),
         )
     };
+    let has_operator = options.cluster.membership_changes.change_millis > 0;
     // Membership changes may leave as few as two voters, of which one must have a good copy.
-    let count = if options.cluster.membership_changes.change_millis == 0 { (members - 1) / 2 } else { 1 };
+    let count = if has_operator { 1 } else { (members - 1) / 2 };
     let mut victims: Vec<_> = (0..count).map(corrupter).collect();
     while let Some(last) = victims.len().checked_sub(1) {
         let millis_max = if chance(&mut rng, 300) { BURST_MILLIS_MAX } else { 2 * options.cluster.store_fault_millis };
@@ -38,15 +39,24 @@ pub(super) async fn run(options: Options, machines: Vec<Machine>, deadline: Inst
         }
         tokio::time::sleep_until(due).await;
         let (slot, victim) = &mut victims[rng.draw(0, last as u64) as usize];
-        // With automatic membership, the only other copy may have been lost with its volume.
-        if !options.features.auto_membership || has_other_copy(&machines, *slot, None) {
+        // The only other copy may have been lost with its volume.
+        if (has_operator || options.features.auto_membership) && !has_other_copy(&machines, *slot, None) {
+            machines[*slot].lock().trace.log(|| "store fault skipped: no other copy".to_owned());
+        } else {
             victim.inject();
         }
     }
 }
 
+/// Whether `slot` has the only store from which a corrupt member can be repaired.
+pub(super) fn is_needed_for_repair(machines: &[Machine], slot: usize) -> bool {
+    (0..machines.len()).any(|other| {
+        other != slot && !machines[other].is_store_intact() && !has_other_copy(machines, other, Some(slot))
+    })
+}
+
 /// Whether a machine other than `lost` has a store from which the WAL of `slot` can continue.
-pub(super) fn has_other_copy(machines: &[Machine], slot: usize, lost: Option<usize>) -> bool {
+fn has_other_copy(machines: &[Machine], slot: usize, lost: Option<usize>) -> bool {
     let files = machines[slot].lock().image.files_in(&Path::new(DATA_DIR).join("member/snap"), |_| true);
     let snapshots = files.into_values().filter_map(|bytes| snap::decode(bytes).ok());
     let base = snapshots.map(|snapshot| snapshot.position.index.0).max().unwrap_or(0);

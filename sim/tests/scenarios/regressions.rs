@@ -143,3 +143,18 @@ fn quota_recovery_keeps_recent_history() {
         run.recovers_quota() && run.member.retention_seconds == 0
     });
 }
+
+/// One member of three loses its machine while another lags. No repair can work if the third is corrupted too.
+#[test]
+fn store_faults_spare_the_only_current_copy() {
+    let overrides = "trouble=20,moves,power-cuts,rot,steps,unlawful,compactions,streams,deletes";
+    let output = std::process::Command::new(env!("CARGO_BIN_EXE_detcd-sim"))
+        .args(["--kind", "swarm", "--seed", "21917355472255", "--count", "1", "--trace", "--overrides", overrides])
+        .output()
+        .unwrap();
+    let trace = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{:?}", trace.lines().find(|line| line.starts_with("FAILED")));
+    for event in [" is lost", "store fault skipped"] {
+        assert!(trace.contains(event), "the seed no longer reaches `{event}`");
+    }
+}
