@@ -21,6 +21,20 @@ fn reach(kind: Kind, marks: &[Mark], is_suitable: fn(&Options) -> bool) {
     panic!("no run reached {marks:?}");
 }
 
+/// Runs one swarm seed, for a case that is too rare to search for. Its trace must have `events`, in order.
+fn replay(seed: &str, overrides: &str, events: &[&str]) {
+    let output = std::process::Command::new(env!("CARGO_BIN_EXE_detcd-sim"))
+        .args(["--kind", "swarm", "--seed", seed, "--count", "1", "--trace", "--overrides", overrides])
+        .output()
+        .unwrap();
+    let trace = String::from_utf8_lossy(&output.stdout);
+    let mut lines = trace.lines();
+    assert!(output.status.success(), "{:?}", lines.find(|line| line.starts_with("FAILED")));
+    for event in events {
+        assert!(lines.any(|line| line.contains(event)), "the seed no longer reaches `{event}`");
+    }
+}
+
 #[test]
 fn client_fails_over_from_a_learner() {
     reach(Kind::Cluster, &[Mark::LearnerRefusedRequest], |run| 0 < run.cluster.membership_changes.change_millis);
@@ -148,13 +162,18 @@ fn quota_recovery_keeps_recent_history() {
 #[test]
 fn store_faults_spare_the_only_current_copy() {
     let overrides = "trouble=20,moves,power-cuts,rot,steps,unlawful,compactions,streams,deletes";
-    let output = std::process::Command::new(env!("CARGO_BIN_EXE_detcd-sim"))
-        .args(["--kind", "swarm", "--seed", "21917355472255", "--count", "1", "--trace", "--overrides", overrides])
-        .output()
-        .unwrap();
-    let trace = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{:?}", trace.lines().find(|line| line.starts_with("FAILED")));
-    for event in [" is lost", "store fault skipped"] {
-        assert!(trace.contains(event), "the seed no longer reaches `{event}`");
-    }
+    replay("21917355472255", overrides, &[" is lost", "store fault skipped"]);
+}
+
+/// A new member sees the first member's bootstrap, whose only volume is then lost.
+#[test]
+fn bootstrap_restarts_after_a_scale_up_and_a_lost_volume() {
+    let overrides = "cuts,datagrams,clocks,power-cuts,rot,holders,compactions,retention,hashes,streams,rewrites,\
+                     transactions,deletes,ranges,value-bytes=16,full-disks,rate=50,trouble=19";
+    let wal_created = "rename /data/member/wal.tmp";
+    replay(
+        "25533699207293",
+        overrides,
+        &["scale from 3 to 5", wal_created, "m0 replaced", wal_created, "leads in term"],
+    );
 }

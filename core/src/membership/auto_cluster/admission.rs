@@ -92,17 +92,6 @@ pub fn decide(local: &Report, survey: &Survey, archive: ArchiveState) -> Admissi
     Admission::Propose(roster)
 }
 
-/// Whether an empty member must record that a cluster exists, and so never bootstrap another.
-///
-/// One that is about to follow a leaderless bootstrap leaves that to its WAL. A crash before the WAL exists then equals
-/// a lost report. With a record, it would block all members for good if slot 0 lost the only volume with data.
-#[must_use]
-pub fn must_remember_cluster(local: &Report, survey: &Survey) -> bool {
-    let follows_bootstrap = matches!(decide(local, survey, ArchiveState::Unchecked), Admission::Bootstrap(_))
-        && survey.views().all(|view| view.leader.is_none());
-    survey.has_sign_of_cluster() && !follows_bootstrap
-}
-
 /// How to start in a cluster, if it lists this volume.
 fn enter(local: &Report, view: &ClusterView) -> Option<Admission> {
     let id_at = |slot| view.members.iter().find(|member| member.slot == Some(slot)).map(|member| member.id);

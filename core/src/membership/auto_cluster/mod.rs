@@ -65,6 +65,8 @@ pub struct ClusterView {
     pub members: Vec<SlotMember>,
     /// Whether `members` are exactly the members that the cluster was bootstrapped with.
     pub is_initial: bool,
+    /// Whether this member has only its bootstrap entries, and no restored keys. Earlier releases report false.
+    pub is_unused: bool,
     /// Whether the cluster has removed the ID that requested this report.
     pub has_removed_requester: bool,
 }
@@ -132,7 +134,10 @@ impl Survey {
         self.reports().filter_map(Report::view)
     }
 
-    /// Whether a cluster exists or has existed. A member that has applied nothing may be all of a failed bootstrap.
+    /// Whether a cluster exists or has existed.
+    ///
+    /// An unused member may be all of a failed bootstrap. If its volume is lost, a record of it would block all members
+    /// for good. While it responds, no member bootstraps anyway.
     #[must_use]
     pub fn has_sign_of_cluster(&self) -> bool {
         if mutated!(LeaderlessClusterForgotten) {
@@ -140,7 +145,7 @@ impl Survey {
         }
         self.reports().any(|report| match &report.state {
             State::Empty { .. } => false,
-            State::Running(view) => view.leader.is_some() || !view.members.is_empty(),
+            State::Running(view) => view.leader.is_some() || !(view.is_unused || view.members.is_empty()),
             State::Retired | State::Fenced { .. } => true,
         })
     }

@@ -3,7 +3,7 @@
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use super::admission::{Admission, ArchiveState, WaitReason, decide, must_remember_cluster};
+use super::admission::{Admission, ArchiveState, WaitReason, decide};
 use super::reconcile::{Action, DOWN_AFTER, LEARNER_TIMEOUT, MemberStatus, Observation, Reconciler, RemovalReason};
 use super::recovery::Record;
 use super::{ClusterView, Report, SlotMember, State, Survey};
@@ -39,6 +39,7 @@ fn cluster(letters: &str, size: usize) -> Observation {
         leader: Some(leader),
         members: members.iter().map(|status| status.member).collect(),
         is_initial: false,
+        is_unused: false,
         has_removed_requester: false,
     };
     let mut survey = Survey::default();
@@ -133,16 +134,16 @@ fn bootstrap_needs_the_same_roster_from_all_and_no_trace_of_a_cluster() {
 }
 
 #[test]
-fn empty_member_remembers_any_cluster_except_a_leaderless_bootstrap_that_it_follows() {
+fn running_member_is_a_sign_of_a_cluster_unless_it_is_unused_and_leaderless() {
     let first = cluster("Lvv", 3).survey.get(0).unwrap().clone();
-    let cases = [(id(1), None, true), (NEW_ID, None, true), (id(1), Some(id(0)), true), (id(1), None, false)];
-    let remembers = cases.map(|(id, leader, is_initial)| {
-        let view = ClusterView { leader, is_initial, ..first.view().unwrap().clone() };
+    let signs = [(None, true), (Some(id(0)), true), (None, false)].map(|(leader, is_unused)| {
+        let view = ClusterView { leader, is_unused, is_initial: true, ..first.view().unwrap().clone() };
         let mut survey = Survey::default();
         survey.record(0, Report { state: State::Running(view), ..first.clone() });
-        must_remember_cluster(&Report { id, ..empty(1, 3) }, &survey)
+        assert!(matches!(decide(&empty(1, 3), &survey, ArchiveState::Empty), Admission::Wait(_)));
+        survey.has_sign_of_cluster()
     });
-    assert_eq!(remembers, [false, true, true, true]);
+    assert_eq!(signs, [false, true, true]);
 }
 
 #[test]

@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use detcd_core::ids::MemberId;
 use detcd_core::membership::Member;
-use detcd_core::membership::auto_cluster::admission::{
-    Admission, ArchiveState, WaitReason, decide, must_remember_cluster,
-};
+use detcd_core::membership::auto_cluster::admission::{Admission, ArchiveState, WaitReason, decide};
 use detcd_core::membership::auto_cluster::recovery::Record;
 use detcd_core::membership::auto_cluster::{ClusterView, Report, SlotMember, State, Survey};
 use detcd_io::boot::execute::{BootConfig, BootError, lock_and_plan};
@@ -121,7 +119,7 @@ impl<B: Backend> Agent<B> {
                 Report { slot: self.config.slot, id, size: self.refresh_size().await, fence: Record::default(), state };
             let mut survey = self.find_cluster(&local).await;
             let record = self.wait_for_record().await;
-            if !knows_cluster && (must_remember_cluster(&local, &survey) || 0 < record.generation) {
+            if !knows_cluster && (survey.has_sign_of_cluster() || 0 < record.generation) {
                 // The desired size may later shrink to only wiped members, while the others are unreachable.
                 volume::remember_cluster(disk, paths).await?;
                 knows_cluster = true;

@@ -189,6 +189,7 @@ impl<B: Backend> Agent<B> {
             Phase::Waiting(id, state) => (*id, state.clone()),
             Phase::Running(member) => {
                 let applied = member.driver().state().applied().0;
+                let last = member.driver().state().last_index().0.max(applied);
                 let membership = member.store().membership();
                 let cluster = member.identity().cluster;
                 let ids: Vec<MemberId> = membership.iter().map(|member| member.id).collect();
@@ -201,6 +202,7 @@ impl<B: Backend> Agent<B> {
                     leader: member.driver().state().leader(),
                     members: members.map(|member| slot_member(&self.config.slots, member)).collect(),
                     is_initial,
+                    is_unused: last <= ids.len() as u64 && member.store().current() == 1,
                     has_removed_requester: membership.is_removed(requester),
                 };
                 (member.identity().member, State::Running(view))

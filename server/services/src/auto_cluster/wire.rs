@@ -71,6 +71,8 @@ struct WireReport {
     origin_ticket: Option<u64>,
     #[prost(bool, tag = "18")]
     has_snapshot: bool,
+    #[prost(bool, tag = "19")]
+    is_unused: bool,
 }
 
 #[derive(Message)]
@@ -184,6 +186,7 @@ impl Codec {
                 wire.members = view.members.iter().map(member).collect();
                 (wire.cluster, wire.leader) = (Some(view.cluster), view.leader.map(|id| id.0));
                 (wire.is_initial, wire.has_removed_requester) = (view.is_initial, view.has_removed_requester);
+                wire.is_unused = view.is_unused;
             }
         }
         self.sign(request, &wire)
@@ -208,6 +211,7 @@ impl Codec {
                 leader: wire.leader.map(MemberId),
                 members: wire.members.iter().map(member).collect(),
                 is_initial: wire.is_initial,
+                is_unused: wire.is_unused,
                 has_removed_requester: wire.has_removed_requester,
             }),
             (None, Some(ticket)) => {
