@@ -44,6 +44,8 @@ FUZZ_SECONDS = 300
 # The hardest mutants take about a tenth of this.
 MUTANT_SEEDS_MAX = 6000
 JOB_TIMEOUT_SECONDS = 1800
+# The time between SIGTERM and SIGKILL.
+KILL_DELAY_SECONDS = 30
 
 
 @dataclasses.dataclass
@@ -219,10 +221,10 @@ def reaped_cpu_seconds() -> float:
     return usage.ru_utime + usage.ru_stime
 
 
-def terminate(process: subprocess.Popen[bytes]) -> None:
+def terminate(process: subprocess.Popen[bytes], is_forced: bool = False) -> None:
     """Signals the whole job: a fuzzer is the child of a script that cleans up after it."""
     with contextlib.suppress(ProcessLookupError):
-        os.killpg(process.pid, signal.SIGTERM)
+        os.killpg(process.pid, signal.SIGKILL if is_forced else signal.SIGTERM)
 
 
 def run(campaign: Campaign, directory: Path, core_seconds: float, cores: int) -> None:
@@ -242,8 +244,8 @@ def run(campaign: Campaign, directory: Path, core_seconds: float, cores: int) ->
             time.sleep(0.05)
             for process, (job, started) in list(running.items()):
                 before = reaped_cpu_seconds()
-                if time.monotonic() - started > JOB_TIMEOUT_SECONDS:
-                    terminate(process)
+                if (overdue := time.monotonic() - started - JOB_TIMEOUT_SECONDS) > 0:
+                    terminate(process, is_forced=overdue > KILL_DELAY_SECONDS)
                 if process.poll() is not None:
                     job.seconds = reaped_cpu_seconds() - before
                     del running[process]

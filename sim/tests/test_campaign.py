@@ -10,7 +10,7 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
-from campaign import Campaign, read_ledger, run, seconds
+from campaign import JOB_TIMEOUT_SECONDS, Campaign, read_ledger, run, seconds
 
 
 def play(campaign, jobs, status, output):
@@ -78,10 +78,20 @@ class CampaignTest(unittest.TestCase):
             simulator, campaign = Path(name, "detcd-sim"), Campaign({"swarm": ["swarm"]}, [])
             simulator.write_text(f"#!/bin/sh\ntrap : TERM\nsh -c ': >{name}/started; exec sleep 60'\necho child: $?")
             simulator.chmod(0o700)
-            clock = itertools.chain([0], iter(lambda: Path(name, "started").exists() * 1e6, None))
+            clock = itertools.chain([0], iter(lambda: Path(name, "started").exists() * (JOB_TIMEOUT_SECONDS + 1), None))
             with mock.patch("campaign.time.monotonic", side_effect=clock):
                 run(campaign, Path(name), 1e-6, 1)
             self.assertIn("child: 143", Path(name, *campaign.failures()).read_text())
+
+    def test_job_that_ignores_sigterm_is_killed(self):
+        with tempfile.TemporaryDirectory() as name:
+            simulator, campaign = Path(name, "detcd-sim"), Campaign({"swarm": ["swarm"]}, [])
+            simulator.write_text(f"#!/bin/sh\ntrap '' TERM\n: >{name}/started\nsleep 20\necho 30 passed")
+            simulator.chmod(0o700)
+            clock = itertools.chain([0], iter(lambda: Path(name, "started").exists() * 1e6, None))
+            with mock.patch("campaign.time.monotonic", side_effect=clock):
+                run(campaign, Path(name), 1e-6, 1)
+            self.assertTrue(campaign.failures())
 
     def test_job_has_its_own_process_group_in_the_same_session(self):
         with tempfile.TemporaryDirectory() as name:
