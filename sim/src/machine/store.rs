@@ -4,7 +4,7 @@
 //! file in the store directory, not to its name. As with LMDB, they are lost if a power cut undoes the file's creation,
 //! and the previous file's tables come back if it undoes a rename.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -43,6 +43,8 @@ pub struct Stores {
     pub checked: BTreeMap<Inode, MapTables>,
     /// Whether a fault has been injected.
     pub was_corrupted: bool,
+    /// The removed history rows that a fault has brought back. The member cannot tell that it removes them again.
+    pub revived_rows: BTreeSet<Bytes>,
     /// Whether reads fail, although the stored bytes are intact.
     pub is_unreadable: bool,
 }
@@ -160,7 +162,7 @@ pub fn meta_u64(tables: &Tables, key: &[u8]) -> u64 {
 ///
 /// # Panics
 /// If a row is written or removed twice. No backend could handle that correctly.
-pub fn apply_batch(tables: &mut Tables, batch: &Batch) {
+fn apply_batch(tables: &mut Tables, batch: &Batch, revived_rows: &BTreeSet<Bytes>) {
     let rows = tables.entry(Bucket::Key).or_default();
     for row in &batch.rows {
         let mut value = Vec::new();
@@ -169,7 +171,8 @@ pub fn apply_batch(tables: &mut Tables, batch: &Batch) {
         assert!(previous.is_none(), "revision {} is written twice", row.revision);
     }
     for key in &batch.compacted_rows {
-        assert!(rows.remove(key.as_slice()).is_some(), "removed a row that does not exist");
+        let existed = rows.remove(key.as_slice()).is_some() || revived_rows.contains(key.as_slice());
+        assert!(existed, "removed a row that does not exist");
     }
     for (bucket, key, value) in batch.table_changes() {
         let table = tables.entry(bucket).or_default();
@@ -213,7 +216,9 @@ impl Backend for SimBackend {
     async fn commit(&self, batch: &Batch) -> Result<CommitOutcome, Fault> {
         let name = || format!("commit {} rows at {}", batch.rows.len(), batch.applied.index);
         let change_checked = |stored: &mut MapTables| checked::write_batch(stored, batch);
-        self.commit_change(name, batch.row_bytes, |tables| apply_batch(tables, batch), change_checked).await
+        let revived_rows = self.process.lock_machine().stores.revived_rows.clone();
+        let change = |tables: &mut Tables| apply_batch(tables, batch, &revived_rows);
+        self.commit_change(name, batch.row_bytes, change, change_checked).await
     }
 
     async fn size(&self) -> Result<Size, Fault> {

@@ -77,6 +77,8 @@ impl StoreCorrupter {
             (StaleRow, Some((_, _, earlier))) => {
                 let mut rows = earlier.tables[bucket.position()].clone().into_iter();
                 let stale = rows.find(|(key, row)| table.get(key) != Some(row));
+                let revived = stale.iter().filter(|(key, _)| bucket == Bucket::Key && !table.contains_key(key));
+                state.stores.revived_rows.extend(revived.map(|(key, _)| key.clone()));
                 table.extend(stale);
             }
             (LostCommits, Some((_, earlier_tables, earlier))) => {

@@ -158,11 +158,19 @@ fn quota_recovery_keeps_recent_history() {
     });
 }
 
-/// One member of three loses its machine while another lags. No repair can work if the third is corrupted too.
+/// One member of three loses its machine while another lags. Repair would wait if the third were corrupted too.
 #[test]
 fn store_faults_spare_the_only_current_copy() {
     let overrides = "trouble=20,moves,power-cuts,rot,steps,unlawful,compactions,streams,deletes";
     replay("21917355472255", overrides, &[" is lost", "store fault skipped"]);
+}
+
+/// A lost write brings back a row that an interrupted sweep had removed. The resumed sweep removes it again,
+/// and the store is then found corrupt and repaired.
+#[test]
+fn sweep_may_remove_a_row_that_corruption_has_revived() {
+    let events = ["store fault: StaleRow in Key", "m2 start", "commit 0 rows at 349", "to /data/member/corrupt.mdb"];
+    replay("29144329359048", "calm=2,trouble=20", &events);
 }
 
 /// A new member sees the first member's bootstrap, whose only volume is then lost.
