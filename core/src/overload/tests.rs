@@ -351,6 +351,14 @@ fn short_deadlines_of_one_client_shed_no_other() {
 }
 
 #[test]
+fn burst_passes_while_a_proposal_waits_for_three_slow_syncs() {
+    let (mut queue, slot) = blocked_queue();
+    queue.on_applied(ms(200), slot);
+    let passed = [1_000, 1_600, 1_700].map(|now| queue.admit(large_write(now), false).is_some());
+    assert_eq!(passed, [true, true, false]);
+}
+
+#[test]
 fn write_near_its_deadline_is_rejected_only_after_a_long_wait() {
     let verdicts = [10, 600].map(|timeout| {
         let (mut queue, slot) = blocked_queue();

@@ -87,10 +87,14 @@ fn scale(amount: u64, numerator: Duration, denominator: Duration) -> u64 {
 
 impl Window {
     pub(super) fn target(&self) -> Duration {
+        QUEUEING_MAX + self.unloaded_latency_max()
+    }
+
+    fn unloaded_latency_max(&self) -> Duration {
         if mutated!(WindowIgnoresBaseLatency) {
-            return QUEUEING_MAX;
+            return Duration::ZERO;
         }
-        QUEUEING_MAX + BASE_FACTOR * self.base
+        BASE_FACTOR * self.base
     }
 
     const fn in_flight(&self) -> u64 {
@@ -108,7 +112,7 @@ impl Window {
     pub(super) fn is_on_time(&self, now: Duration) -> bool {
         self.draining_since.is_none()
             && self.throughput.saturated == 0
-            && now < self.oldest + self.usual_base_max().min(self.target())
+            && now < self.oldest + ON_TIME_MAX + self.unloaded_latency_max()
     }
 
     /// Whether to send one more proposal of this cost, because all in flight may be lost or already applied.

@@ -9,6 +9,11 @@ fn overload_costs_no_lease_leader_or_light_request() {
 }
 
 #[test]
+fn load_that_jumps_just_after_all_syncs_slow_down_is_served() {
+    run_scenario(145_808_166_699_337, None, TraceOutput::Discard).unwrap();
+}
+
+#[test]
 fn abandoned_large_write_does_not_stall_its_member() {
     (1..4).try_for_each(|seed| run_abandoned_write(seed, None)).unwrap();
 }
