@@ -49,6 +49,11 @@ impl<T> FairQueue<T> {
         self.cost.min(flow.cost.saturating_mul(self.flows.len() as u64))
     }
 
+    /// Whether this flow has at least half of the average cost.
+    pub(super) fn has_large_share(&self, flow: &Flow<T>) -> bool {
+        self.cost / 2 <= self.cost_ahead(flow)
+    }
+
     pub(super) fn push(&mut self, id: RequestId, cost: u64, request: T) {
         let flow = self.flows.entry(id.connection).or_insert_with(|| {
             let finish = self.virtual_time + cost;

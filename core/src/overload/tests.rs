@@ -359,6 +359,14 @@ fn burst_passes_while_a_proposal_waits_for_three_slow_syncs() {
 }
 
 #[test]
+fn connections_that_fill_the_queue_do_not_pass_it_before_they_are_heavy() {
+    let mut queue = WriteQueue::default();
+    (0..20).for_each(|now| queue.wait(write(now as u16 % 4, now, 2_000), ()));
+    queue.wait(write(LIGHT, 20, 2_000), ());
+    assert_eq!([0, LIGHT].map(|client| queue.admit(write(client, 21, 2_000), false).is_some()), [false, true]);
+}
+
+#[test]
 fn write_near_its_deadline_is_rejected_only_after_a_long_wait() {
     let verdicts = [10, 600].map(|timeout| {
         let (mut queue, slot) = blocked_queue();

@@ -7,7 +7,7 @@ use core::net::SocketAddr;
 use core::time::Duration;
 
 use super::backlog::Unread;
-use super::fair_queue::FairQueue;
+use super::fair_queue::{FairQueue, Flow};
 pub use super::window::Slot;
 use super::window::Window;
 use super::{LIGHT_REQUESTS_MAX, RequestId, shows_overload, wait_max};
@@ -95,7 +95,7 @@ impl<T> WriteQueue<T> {
         }
         let flow = self.queue.flow(write.id.connection)?;
         // Light clients would otherwise wait for memory, before they reach this queue.
-        let is_heavy = flow.is_heavy && self.queue.cost / 2 <= self.queue.cost_ahead(flow);
+        let is_heavy = flow.is_heavy && self.queue.has_large_share(flow);
         (is_memory_low && is_heavy || self.sheds(now, write.id.connection, write.timeout)).then_some(Verdict::Reject)
     }
 
@@ -103,9 +103,13 @@ impl<T> WriteQueue<T> {
     fn bypasses(&mut self, write: Write) -> bool {
         let cost = Duration::from_micros((OVERHEAD + write.bytes) * BYPASS_MICROS_PER_BYTE);
         let full_at = self.bypass_full_at.max(write.arrived) + cost;
-        let is_light = self.queue.flow(write.id.connection).is_none_or(|flow| !flow.is_heavy)
+        let is_long = (LIGHT_REQUESTS_MAX as u64) < self.waiting();
+        // At the start of an overload, no connection is heavy yet. Their writes would delay the first drain's sample,
+        // and so pass for base latency.
+        let causes_queue = |flow: &Flow<_>| flow.is_heavy || is_long && self.queue.has_large_share(flow);
+        let is_light = !self.queue.flow(write.id.connection).is_some_and(causes_queue)
             && self.history(write.id.connection).heavy_until <= write.arrived;
-        let is_congested = (LIGHT_REQUESTS_MAX as u64) < self.waiting() || write.arrived < self.heavy_until;
+        let is_congested = is_long || write.arrived < self.heavy_until;
         let bypasses = is_light && is_congested && full_at <= write.arrived + BYPASS_BURST;
         if bypasses {
             self.bypass_full_at = full_at;

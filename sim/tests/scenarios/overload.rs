@@ -14,6 +14,11 @@ fn load_that_jumps_just_after_all_syncs_slow_down_is_served() {
 }
 
 #[test]
+fn start_of_an_overload_does_not_inflate_the_base_latency() {
+    run_scenario(145_808_166_699_340, None, TraceOutput::Discard).unwrap();
+}
+
+#[test]
 fn abandoned_large_write_does_not_stall_its_member() {
     (1..4).try_for_each(|seed| run_abandoned_write(seed, None)).unwrap();
 }
