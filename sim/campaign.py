@@ -151,7 +151,7 @@ class Campaign:
         for track in SHARES:
             names = sorted({*self.plan.get(track, []), *(job.name for job in self.jobs(track))})
             groups = {f"fuzz {name}" if track == "fuzz" else name: self.jobs(track, name) for name in names}
-            for label, jobs in ({track: self.jobs(track)} if track == "mutants" else groups).items():
+            for label, jobs in ({track: self.jobs(track)} if track == "mutants" and names else groups).items():
                 hours = sum(job.virtual_seconds for job in jobs) / 3600
                 simulated = f"{hours:.1f}" if hours else "-"
                 lines.append(f"| {label} | {seconds(jobs) / 60:.1f} | {sum(job.count for job in jobs):,} | {simulated} |")
@@ -173,7 +173,10 @@ def listed(names: Iterable[str]) -> str:
 
 
 def output_of(*command: str) -> str:
-    return subprocess.check_output(command, text=True, errors="replace").strip()
+    result = subprocess.run(command, stdout=subprocess.PIPE, text=True, errors="replace")
+    if result.returncode != 0:
+        sys.exit(f"`{shlex.join(command)}` failed with status {result.returncode}")
+    return result.stdout.strip()
 
 
 def current_commit() -> str:
@@ -252,8 +255,10 @@ def run(campaign: Campaign, directory: Path, core_seconds: float, cores: int) ->
                     record(job, process.returncode, directory)
                     campaign.done.append(job)
     finally:
-        for process in running:
+        for process, (job, _) in running.items():
             terminate(process)
+            # Only failures keep their logs.
+            (directory / job.log).unlink(missing_ok=True)
 
 
 def record(job: Job, status: int, directory: Path) -> None:

@@ -10,7 +10,7 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
-from campaign import JOB_TIMEOUT_SECONDS, Campaign, read_ledger, run, seconds
+from campaign import JOB_TIMEOUT_SECONDS, Campaign, output_of, read_ledger, run, seconds
 
 
 def play(campaign, jobs, status, output):
@@ -92,6 +92,18 @@ class CampaignTest(unittest.TestCase):
             with mock.patch("campaign.time.monotonic", side_effect=clock):
                 run(campaign, Path(name), 1e-6, 1)
             self.assertTrue(campaign.failures())
+
+    def test_interrupted_job_leaves_no_log(self):
+        with tempfile.TemporaryDirectory() as name, mock.patch("campaign.time.sleep", side_effect=KeyboardInterrupt):
+            Path(name, "detcd-sim").symlink_to(shutil.which("true"))
+            self.assertRaises(KeyboardInterrupt, run, Campaign({"swarm": ["swarm"]}, []), Path(name), 1e-6, 1)
+            self.assertEqual(os.listdir(name), ["detcd-sim"])
+
+    def test_failed_build_names_its_command(self):
+        self.assertRaisesRegex(SystemExit, "`false x` failed", output_of, "false", "x")
+
+    def test_summary_omits_a_track_that_is_not_selected(self):
+        self.assertNotIn("| mutants", Campaign({"swarm": ["swarm"]}, []).summary("c"))
 
     def test_job_has_its_own_process_group_in_the_same_session(self):
         with tempfile.TemporaryDirectory() as name:
