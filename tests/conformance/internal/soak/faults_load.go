@@ -61,14 +61,12 @@ func (i injection) exceedQuota() error {
 }
 
 func (i injection) transfer() error {
-	i.note("error: %v", i.transferLeadership(i.active, i.target))
-	return nil
+	return i.tolerate(i.transferLeadership(i.active, i.target))
 }
 
 func (i injection) defragment() error {
 	_, err := i.target.root.maintenance().Defragment(i.active, &pb.DefragmentRequest{})
-	i.note("error: %v", err)
-	return nil
+	return i.tolerate(err)
 }
 
 // downloadSnapshot reads slowly, and may give up halfway.

@@ -27,17 +27,21 @@ var presets = map[string]string{
 
 func selectFaults(list string, isMixed bool) (selected []fault, err error) {
 	available := slices.DeleteFunc(slices.Clone(faults), func(f fault) bool { return isMixed && f.needsUniformCluster })
-	if list == "" {
+	items := strings.Fields(strings.ReplaceAll(strings.ToLower(list), ",", " "))
+	if len(items) == 0 {
 		return available, nil
 	}
 	var names []string
 	for _, f := range available {
 		names = append(names, f.name)
 	}
-	for item := range strings.SplitSeq(strings.ToLower(list), ",") {
-		item = strings.TrimSpace(item)
+	subject := "there is"
+	if isMixed {
+		subject = "a mixed cluster has"
+	}
+	for _, item := range items {
 		if presets[item] == "" && !slices.Contains(names, item) {
-			return nil, fmt.Errorf("this mode has no fault %q: use %v, or a preset of %v", item, names, slices.Sorted(maps.Keys(presets)))
+			return nil, fmt.Errorf("%s no fault %q: use %v, or a preset of %v", subject, item, names, slices.Sorted(maps.Keys(presets)))
 		}
 		for name := range strings.SplitSeq(cmp.Or(presets[item], item), ",") {
 			if index := slices.Index(names, name); index >= 0 {
@@ -166,6 +170,14 @@ func (r *run) claim(servers []*server, resources string) (release func()) {
 }
 
 func (i injection) note(format string, args ...any) { i.log(i.label+": "+format, args...) }
+
+// tolerate logs the error of a request that another fault may have failed, and returns nil.
+func (i injection) tolerate(err error) error {
+	if err != nil {
+		i.note("error: %v", err)
+	}
+	return nil
+}
 
 // wait returns nil when the fault is due to heal.
 func (i injection) wait() error {

@@ -1,0 +1,31 @@
+package soak
+
+import (
+	"os"
+	"strings"
+	"testing"
+)
+
+func TestFaultsAreSeparatedByCommasOrSpaces(t *testing.T) {
+	for _, list := range []string{"kill,pause", "Kill pause", " kill, pause,"} {
+		selected, err := selectFaults(list, false)
+		if err != nil || len(selected) != 2 || selected[0].name != "kill" || selected[1].name != "pause" {
+			t.Errorf("%q selects %d faults: %v", list, len(selected), err)
+		}
+	}
+}
+
+func TestWrongSetupIsRefusedBeforeAnyFileExists(t *testing.T) {
+	t.Setenv("PATH", "")
+	for cause, options := range map[string]Options{
+		"a mixed cluster has no fault": {Faults: "damage", Previous: "detcd"},
+		"must not be negative":         {Duration: -1},
+		"needs SeaweedFS":              {},
+	} {
+		dir := t.TempDir()
+		err := Run(t.Context(), options, dir)
+		if files, _ := os.ReadDir(dir); err == nil || !strings.Contains(err.Error(), cause) || len(files) > 0 {
+			t.Errorf("got %v and %d files, want %q", err, len(files), cause)
+		}
+	}
+}
