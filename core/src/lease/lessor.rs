@@ -5,9 +5,10 @@
 //!
 //! - **Never early.** A lease is not revoked until its TTL has passed since the last acknowledged renewal. The caller
 //!   acknowledges a renewal only after a quorum has confirmed the lessor's term, in a round that started after the
-//!   renewal arrived. Any later leader therefore starts its timers after that arrival. etcd and earlier detcd leaders
-//!   rely on an older confirmation, so a new leader also adds [`LessorConfig::extension`] to every lease from an
-//!   earlier term. A lease with a stored checkpoint is not extended, because no renewal was acknowledged since then.
+//!   renewal arrived. Any later leader therefore starts its timers after that arrival. Renewals through etcd
+//!   ([`Lessor::is_confirmed`]) or by earlier detcd leaders rely on an older confirmation, so a new leader also adds
+//!   [`LessorConfig::extension`] to every lease from an earlier term. A lease with a stored checkpoint is not extended,
+//!   because no renewal was acknowledged since then.
 //! - **Bounded lateness.** Expiry is late by at most one tick per [`LessorConfig::revokes_max`] leases that expire
 //!   together. Leases with many keys also wait for each other ([`Lessor::tick_paced`]).
 //!   A leader change adds at most the extension plus the time since the last checkpoint, which is at most the
@@ -176,6 +177,12 @@ impl Lessor {
             Role::Leading(leading) => Some(leading.term),
             Role::Following | Role::Elected(_) => None,
         }
+    }
+
+    /// Whether leadership in `term` was confirmed so recently that a later leader's extension covers a renewal now.
+    #[must_use]
+    pub fn is_confirmed(&self, term: Term, now: u64) -> bool {
+        matches!(&self.role, Role::Leading(leading) if leading.term == term && leading.is_confirmed(now, &self.config))
     }
 
     /// Whether ticks can be skipped until the leader changes or a lease is granted.
@@ -468,8 +475,11 @@ impl Leading {
         if mutated!(NoGrace) {
             return self.resumed_at.is_none();
         }
-        let is_confirmed = now <= self.confirmed_at.saturating_add(config.extension);
-        self.resumed_at.is_none() && is_confirmed
+        self.resumed_at.is_none() && self.is_confirmed(now, config)
+    }
+
+    const fn is_confirmed(&self, now: u64, config: &LessorConfig) -> bool {
+        now <= self.confirmed_at.saturating_add(config.extension)
     }
 
     fn revoke(&mut self, now: u64, config: &LessorConfig, key_count: impl Fn(LeaseId) -> usize) -> Vec<LeaseId> {

@@ -67,6 +67,16 @@ fn leases_with_many_keys_expire_one_per_tick_without_delaying_a_small_one() {
 }
 
 #[test]
+fn confirmation_lasts_as_long_as_the_earliest_successor_covers_a_renewal() {
+    let rows = [row(1, 5, 0)];
+    let (deposed, successor) = (promoted(config(300_000), 700, &rows), promoted(config(300_000), 700, &rows));
+    for now in 700..3_000 {
+        assert_eq!(deposed.is_confirmed(Term(1), now), Some(5_000) <= successor.remaining(LeaseId(1), now), "{now}");
+    }
+    assert!(!deposed.is_confirmed(Term(2), 700));
+}
+
+#[test]
 fn small_leases_are_also_paced_by_their_keys() {
     let rows: Vec<LeaseRow> = (1..=10).map(|id| row(id, 1, 0)).collect();
     let mut lessor = promoted(LessorConfig { revokes_max: 100, ..config(300_000) }, 0, &rows);

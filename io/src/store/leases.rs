@@ -220,6 +220,12 @@ impl<B: Backend> Store<B> {
         })
     }
 
+    /// Tries to renew a lease without a new confirmation. Returns `None` unless [`Lessor::is_confirmed`].
+    #[must_use]
+    pub fn renew_lease_if_confirmed(&self, term: Term, id: LeaseId) -> Option<Renewal> {
+        self.with_lessor(|lessor, now| lessor.is_confirmed(term, now).then(|| lessor.renew(id, now)))
+    }
+
     /// The lessor's clock, in milliseconds. A leadership confirmation is valid from the time at which it was requested.
     #[must_use]
     pub fn lease_time(&self) -> u64 {

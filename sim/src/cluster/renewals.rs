@@ -10,6 +10,8 @@ use detcd_core::ids::LeaseId;
 use detcd_io::store::leases::LeaseSettings;
 use detcd_member::compose::lease_settings;
 use detcd_proto::etcdserverpb as pb;
+use detcd_services::lease::Leases;
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use madsim::runtime::Handle;
 
@@ -51,6 +53,8 @@ pub enum Disruption {
     KillLeader,
     /// The leader is cut off right after a renewal. It must not acknowledge the next, however little time has passed.
     IsolateLeader,
+    /// The leader serves an etcd follower. It must add no round trip, and stop within an election timeout once cut off.
+    EtcdFollower,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -188,6 +192,7 @@ impl Scenario {
             Disruption::SlowLeader(millis) => cluster.worlds[first].machine().lock().faults.sync_millis = millis,
             Disruption::KillLeader => cluster.worlds[first].machine().crash(Crash::Kill),
             Disruption::IsolateLeader => isolate(cluster, first).await?,
+            Disruption::EtcdFollower => serve_etcd_follower(cluster, first).await?,
             Disruption::RollingRestart => {
                 for offset in 0..self.members {
                     cluster.worlds[(first + offset) % self.members].stop().await?;
@@ -236,8 +241,7 @@ async fn isolate(cluster: &Cluster, leader: usize) -> Result<(), Violation> {
     let mut stream = KeepAliveStream::open(&client_of(cluster, leader)).await.expect("the leader serves");
     stream.send(1);
     stream.receive().await.expect("the leader renews");
-    let others = (0..cluster.worlds.len()).filter(|slot| *slot != leader);
-    let links: Vec<_> = others.flat_map(|slot| [(leader, slot), (slot, leader)]).collect();
+    let links = links_of(cluster, leader);
     cluster.net.partition(&links);
     cluster.net.maybe_refuse(&links);
     stream.send(1);
@@ -246,6 +250,31 @@ async fn isolate(cluster: &Cluster, leader: usize) -> Result<(), Violation> {
     }
     cluster.net.heal_partition();
     Ok(())
+}
+
+async fn serve_etcd_follower(cluster: &mut Cluster, leader: usize) -> Result<(), Violation> {
+    let (member, _) = cluster.net.server_at(leader).expect("the leader runs");
+    let renews_at_once =
+        || matches!(Leases::new(&member).renew_lease_for_etcd(LeaseId(1)).now_or_never(), Some(Ok(1..)));
+    let extension = Duration::from_millis(member.store().lease_settings().lessor_config.extension);
+    for _ in 0..100 {
+        if !renews_at_once() {
+            return Err(Violation::new(Invariant::Lease, "a renewal from etcd had to wait".to_owned()));
+        }
+        cluster.run_for(extension / 30).await?;
+    }
+    cluster.net.partition(&links_of(cluster, leader));
+    cluster.run_for(extension).await?;
+    if renews_at_once() {
+        return Err(Violation::new(Invariant::Lease, "a leader renewed beyond its successor's extension".to_owned()));
+    }
+    cluster.net.heal_partition();
+    Ok(())
+}
+
+fn links_of(cluster: &Cluster, member: usize) -> Vec<(usize, usize)> {
+    let others = (0..cluster.worlds.len()).filter(|slot| *slot != member);
+    others.flat_map(|slot| [(member, slot), (slot, member)]).collect()
 }
 
 fn leader(cluster: &Cluster) -> usize {

@@ -59,6 +59,12 @@ fn isolated_leader_acknowledges_no_renewal_whatever_its_clock() {
     assert_pass((1..=4).map(|seed| Scenario { seed, ..base }));
 }
 
+#[test]
+fn renewal_from_etcd_waits_for_no_quorum_while_leadership_is_confirmed() {
+    let base = Scenario { leases_per_stream: 10, disruption: Disruption::EtcdFollower, ..BASE };
+    assert_pass([1, 100].map(|round_trip_millis| Scenario { round_trip_millis, ..base }));
+}
+
 /// Random runs rarely show etcd's issue 15247, because the next leader's extension usually covers the false renewal.
 #[cfg(mutants)]
 #[test]

@@ -4,7 +4,7 @@
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::{Path, State};
-use axum::http::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderValue};
+use axum::http::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderValue, USER_AGENT};
 use axum::http::{HeaderMap, Method, Request, Response, StatusCode, Uri};
 use axum::routing::{any, get};
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use detcd_core::ids::{Index, LeaseId, MemberId};
 use detcd_core::membership;
 use detcd_io::clock::wall_millis;
 use detcd_io::codec::member::encode;
+use detcd_io::failpoints::Failpoint;
 use detcd_io::store::backend::Backend;
 use detcd_proto::{etcdserverpb as pb, leasepb};
 use detcd_services::auth::Authorizer;
@@ -315,11 +316,16 @@ const LEASE_NOT_FOUND: &str = "lease not found\n";
 const LEASE_TIMEOUT: &str = "waiting for node to catch up its applied index has timed out\n";
 
 async fn renew<B: Backend>(State(MembersApi(member)): State<MembersApi<B>>, request: Request<Body>) -> Response<Body> {
+    // The request names no member. Earlier detcd peers send no user agent, and may have fast failover on.
+    let is_from_etcd = request.headers().get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Go-http-"));
     let keep_alive: pb::LeaseKeepAliveRequest = match decode_lease_request(request).await {
         Ok(keep_alive) => keep_alive,
         Err(response) => return response,
     };
-    match Leases::new(&member).renew_lease_locally(LeaseId(keep_alive.id)).await {
+    Failpoint::BeforeServeHTTPLeaseRenew.hit_async().await;
+    let (leases, id) = (Leases::new(&member), LeaseId(keep_alive.id));
+    let ttl = if is_from_etcd { leases.renew_lease_for_etcd(id).await } else { leases.renew_lease_locally(id).await };
+    match ttl {
         Ok(0) => text(StatusCode::NOT_FOUND, LEASE_NOT_FOUND.to_owned()),
         Ok(ttl) => {
             let response = pb::LeaseKeepAliveResponse { header: None, id: keep_alive.id, ttl };

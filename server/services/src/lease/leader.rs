@@ -2,7 +2,7 @@
 //!
 //! Invariant: a result is returned only after a quorum has confirmed the lessor's term, in a round that started after
 //! the renewal arrived. No clock takes part in that. After waiting for apply, the lessor is called again, because its
-//! earlier results are stale (etcd issue 20590).
+//! earlier results are stale (etcd issue 20590). [`Leases::renew_lease_for_etcd`] alone reuses a confirmation.
 
 use std::sync::atomic::Ordering;
 
@@ -20,12 +20,27 @@ use super::{Leases, POLL_INTERVAL};
 use crate::peers::renewals::{Lane, Ttls};
 
 impl<B: Backend> Leases<'_, B> {
-    /// Renews one lease for an etcd or earlier detcd peer. Never forwards the request.
+    /// Renews one lease for an etcd peer, on the lessor's periodic confirmation if that is recent. etcd forwards a
+    /// stream's renewals one at a time, so a round trip to a quorum for each would halve the leases that it can keep.
+    ///
+    /// # Errors
+    /// As for [`Self::renew_lease_locally`].
+    pub async fn renew_lease_for_etcd(&self, id: LeaseId) -> Result<i64, Status> {
+        let store = self.member.store();
+        if let Some(term) = self.member.driver().state().leader_term()
+            && let Some(Renewal::Renewed { ttl }) = store.renew_lease_if_confirmed(term, id)
+        {
+            store.lease_counts().renewed.fetch_add(1, Ordering::Relaxed);
+            return Ok(ttl);
+        }
+        self.renew_lease_locally(id).await
+    }
+
+    /// Renews one lease for a peer that sends no batches. Never forwards the request.
     ///
     /// # Errors
     /// [`Refused::NotPrimary`] if this member is not the leader or cannot confirm that it is.
     pub async fn renew_lease_locally(&self, id: LeaseId) -> Result<i64, Status> {
-        Failpoint::BeforeServeHTTPLeaseRenew.hit_async().await;
         let renewal = async {
             while self.member.driver().state().is_leader() {
                 for lane in [Lane::Confirm, Lane::Apply] {

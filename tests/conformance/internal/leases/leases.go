@@ -42,6 +42,7 @@ var scenarios = []scenario{
 	{name: "slow-link", kinds: "ddd", streams: 3, leases: 900, ttl: 10, roundTrip: 80 * ms},
 	{name: "slow-leader", kinds: "ddd", streams: 6, leases: 6, ttl: 5, leaderFsync: 900 * ms},
 	{name: "etcd-leader", kinds: "edd", streams: 3, leases: 3_000, ttl: 10, roundTrip: 80 * ms},
+	{name: "etcd-follower", kinds: "dee", streams: 2, leases: 44, ttl: 10, roundTrip: 80 * ms},
 	{name: "mixed", kinds: "dde", streams: 3, leases: 900, ttl: 15, restarts: 3, transfers: 6},
 	{name: "rolling", kinds: "ddd", streams: 10, leases: 10_000, ttl: 15, restarts: 3, transfers: 20},
 	{name: "rolling-slow", kinds: "ddd", streams: 10, leases: 10_000, ttl: 15, restarts: 3, transfers: 20, roundTrip: 100 * ms, fsync: 10 * ms},
