@@ -82,10 +82,15 @@ impl ShutdownSignal {
         Ok(shutdown)
     }
 
-    /// Records a signal, unless one has already arrived. Returns whether a running member will handle it.
+    /// Records a signal, unless one has already arrived. Returns false if it is the first, and no member is running.
     pub(crate) fn deliver(&self, signal: c_int) -> bool {
-        self.received.send_modify(|first| *first = first.or(Some(signal)));
-        0 < self.guards.load(Ordering::SeqCst)
+        let mut is_handled = false;
+        // Decide before the member sees the signal. It drops its guard before it flushes the logs.
+        self.received.send_modify(|first| {
+            is_handled = first.is_some() || 0 < self.guards.load(Ordering::SeqCst);
+            first.get_or_insert(signal);
+        });
+        is_handled
     }
 
     /// Marks the member as running until the guard is dropped.
@@ -109,5 +114,34 @@ impl ShutdownSignal {
 impl Drop for RunningGuard<'_> {
     fn drop(&mut self) {
         self.0.guards.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::sync::Mutex;
+    use std::task::{Context, Wake, Waker};
+
+    use super::*;
+
+    /// A member that stops before the signal thread runs again.
+    struct StopsAtOnce(Mutex<Option<RunningGuard<'static>>>);
+
+    impl Wake for StopsAtOnce {
+        fn wake(self: Arc<Self>) {
+            *self.0.lock().unwrap() = None;
+        }
+    }
+
+    #[test]
+    fn signals_do_not_cut_the_end_of_a_graceful_shutdown_short() {
+        assert!(!ShutdownSignal::default().deliver(SIGTERM));
+        let shutdown: &ShutdownSignal = Box::leak(Box::default());
+        let waker = Waker::from(Arc::new(StopsAtOnce(Mutex::new(Some(shutdown.mark_running())))));
+        let mut wait = pin!(shutdown.wait());
+        assert!(wait.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+        assert_eq!([SIGTERM, SIGINT].map(|signal| shutdown.deliver(signal)), [true, true]);
+        assert_eq!(shutdown.received(), Some(SIGTERM));
     }
 }
