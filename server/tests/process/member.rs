@@ -197,14 +197,17 @@ impl TestDir {
     pub(crate) async fn try_wait_until_serving(&self, member: &mut Member) -> Result<KvClient<Channel>, ExitStatus> {
         let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", self.client_port)).unwrap();
         let started = Instant::now();
+        let mut last_probe = String::from("none");
         loop {
             if let Ok(channel) = endpoint.connect().await {
+                let sent = started.elapsed();
                 let mut client = KvClient::new(channel);
                 let probe = detcd_proto::etcdserverpb::RangeRequest { key: "probe".into(), ..Default::default() };
                 // With authentication enabled, this error shows that the member is serving.
                 let is_served = |status: tonic::Status| status.message() == "etcdserver: user name is empty";
                 // A member that has not joined yet holds requests.
                 let result = tokio::time::timeout(TIMEOUT, client.range(probe)).await;
+                last_probe = format!("sent after {sent:?}, {result:?}");
                 if result.is_ok_and(|response| response.map_or_else(is_served, |_| true)) {
                     return Ok(client);
                 }
@@ -212,7 +215,7 @@ impl TestDir {
             if let Some(status) = member.exit_status() {
                 return Err(status);
             }
-            assert!(started.elapsed() < TIMEOUT, "member not serving\n{}", self.log());
+            assert!(started.elapsed() < TIMEOUT, "member not serving; last probe: {last_probe}\n{}", self.log());
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
