@@ -78,7 +78,7 @@ impl Cluster {
         message: Bytes,
     ) -> Result<Messages<Bytes>, Status> {
         let body = self.request_body(path, message)?;
-        let reader = self.pool.send(&self.pool.pick(caller).await?, path, caller, body.into()).await;
+        let reader = self.pool.send(self.pool.pick(caller).await?, path, caller, body.into()).await;
         if matches!(path, "/etcdserverpb.KV/Put" | "/etcdserverpb.KV/DeleteRange" | TXN) {
             self.writes.fetch_add(1, Ordering::SeqCst);
         }
@@ -89,7 +89,7 @@ impl Cluster {
     pub(super) async fn fetch(&self, path: &str, caller: &Caller, message: Bytes) -> Result<Bytes, Status> {
         let body = &self.request_body(path, message)?;
         let send =
-            |member| async move { self.pool.send(&member, path, caller, body.clone().into()).await?.single().await };
+            |member| async move { self.pool.send(member, path, caller, body.clone().into()).await?.single().await };
         self.namespace.response(path, self.with_retries(caller, send).await?)
     }
 
@@ -173,12 +173,12 @@ impl Upstream for Cluster {
         Box::pin(async move {
             let caller = &caller;
             let request = &frame(&pb::LeaseKeepAliveRequest { id }.encode_to_vec());
-            let send = |member| async move {
+            let send = |member: Member| async move {
                 let (requests, mut later) = mpsc::channel(1);
                 let body =
                     stream::iter([request.clone()]).chain(stream::poll_fn(move |context| later.poll_recv(context)));
                 let body = Body::from_stream(body.map(Ok::<_, Status>));
-                let responses = self.pool.send(&member, KEEP_ALIVE, caller, body).await?;
+                let responses = self.pool.send(member.clone(), KEEP_ALIVE, caller, body).await?;
                 self.finish_renewal(KeepAliveStream { caller: caller.clone(), member, requests, responses }).await
             };
             let awaited = Mutex::new(None);
@@ -221,7 +221,7 @@ impl Upstream for Cluster {
         let body = Body::from_stream(requests.map(move |request| encode(request).map(|message| frame(&message))));
         Box::pin(async move {
             let member = self.pool.pick(&caller).await?;
-            let reader = self.while_usable(&member, self.pool.send(&member, WATCH, &caller, body)).await?;
+            let reader = self.while_usable(&member, self.pool.send(member.clone(), WATCH, &caller, body)).await?;
             let responses = self.responses(WATCH, reader).map(|message| decode(message?));
             Ok(responses.take_until(self.pool.unusable(&member)).boxed())
         })

@@ -171,7 +171,8 @@ impl Pool {
             let is_listed = self.members.borrow().iter().any(|member| Arc::ptr_eq(&member.url, url));
             if !is_listed || lock(&self.endpoints).len() > 1 {
                 let caller = Caller { token: None, requires_leader: true };
-                let check = async { self.send(&member, TXN, &caller, wire::frame(&[]).into()).await?.single().await };
+                let check =
+                    async { self.send(member.clone(), TXN, &caller, wire::frame(&[]).into()).await?.single().await };
                 let is_healthy = match timeout(HEALTH_TIMEOUT, check).await {
                     Ok(Err(status)) if !is_listed && status.message().starts_with("grpc-proxy:") => {
                         return Err(io::Error::other(status.message()));
@@ -240,7 +241,7 @@ impl Pool {
 
     pub(super) async fn send(
         &self,
-        member: &Member,
+        mut member: Member,
         path: &str,
         caller: &Caller,
         body: Body,
@@ -255,10 +256,10 @@ impl Pool {
             request = request.header("hasleader", "true");
         }
         let request = request.body(body).map_err(|error| Status::internal(error.to_string()))?;
-        let response = member
-            .sender
-            .clone()
-            .send_request(request)
+        let response = member.sender.send_request(request);
+        // A request that races with the connection's end fails only once all senders are dropped (hyper issue 4122).
+        drop(member);
+        let response = response
             .await
             .map_err(|error| wire::connection_lost(std::error::Error::source(&error).unwrap_or(&error)))?;
         wire::check_status(response.headers())?;
@@ -297,6 +298,22 @@ impl Pool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn request_in_flight_holds_no_sender() {
+        let args = ["grpc-proxy", "start", "--endpoints=unix://missing:0"].map(Into::into);
+        let pool = Pool::new(&Flags::parse(&args).unwrap().unwrap()).await.unwrap();
+        let (socket, _silent_member) = tokio::io::duplex(4096);
+        let (sender, connection) = pool.builder.handshake(TokioIo::new(socket)).await.unwrap();
+        let member = Member { url: Arc::new(pool.configured[0].clone()), sender, is_healthy: true };
+        let caller = Caller { token: None, requires_leader: false };
+        tokio::select! {
+            biased;
+            _ = pool.send(member, TXN, &caller, Body::empty()) => panic!("the request must stay in flight"),
+            // This future ends with the last sender.
+            ended = timeout(HEALTH_TIMEOUT, connection) => ended.unwrap().unwrap(),
+        }
+    }
 
     #[test]
     fn reconnects_back_off_unless_the_connection_is_refused() {
