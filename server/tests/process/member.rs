@@ -199,7 +199,9 @@ impl TestDir {
         let started = Instant::now();
         let mut last_probe = String::from("none");
         loop {
-            if let Ok(channel) = endpoint.connect().await {
+            if self.speaks_http2().await
+                && let Ok(channel) = endpoint.connect().await
+            {
                 let sent = started.elapsed();
                 let mut client = KvClient::new(channel);
                 let probe = detcd_proto::etcdserverpb::RangeRequest { key: "probe".into(), ..Default::default() };
@@ -218,6 +220,22 @@ impl TestDir {
             assert!(started.elapsed() < TIMEOUT, "member not serving; last probe: {last_probe}\n{}", self.log());
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
+    }
+
+    /// A member that waits to join closes HTTP/2 connections. A tonic request that races with that can hang forever
+    /// (hyper issue 4122).
+    async fn speaks_http2(&self) -> bool {
+        let ping = async {
+            let socket = tokio::net::TcpStream::connect(("127.0.0.1", self.client_port)).await.ok()?;
+            socket.set_nodelay(true).ok()?;
+            let (_sender, mut connection) = h2::client::handshake(socket).await.ok()?;
+            let mut pings = connection.ping_pong()?;
+            tokio::select! {
+                pong = pings.ping(h2::Ping::opaque()) => pong.ok(),
+                _ = connection => None,
+            }
+        };
+        matches!(tokio::time::timeout(TIMEOUT, ping).await, Ok(Some(_)))
     }
 
     /// Sends an HTTP/1.1 GET request and returns the raw response.
