@@ -181,6 +181,29 @@ async fn second_signal_does_not_interrupt_graceful_shutdown() {
     assert_eq!(member.wait().signal(), Some(Signal::SIGTERM as i32), "graceful exit by the first signal");
 }
 
+/// A member that restarts itself for a repair is in the same state.
+#[tokio::test]
+async fn signal_during_startup_flushes_the_audit_log() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("audit");
+    let audit = File::create(&path).unwrap();
+    let discovery = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut test_dir = TestDir::new(directory.path());
+    test_dir
+        .use_discovery(&["--discovery-token=t", &format!("--discovery-endpoints={}", discovery.local_addr().unwrap())]);
+    test_dir.add_args(&["--audit-log-outputs", path.to_str().unwrap()]);
+    // The torn last line needs a marker, which stays queued while the file is over the size limit.
+    audit.set_len(2 << 20).unwrap();
+    test_dir.prelude = Some("ulimit -f 1024".to_owned());
+    let mut member = test_dir.spawn();
+    let _starting = tokio::time::timeout(TIMEOUT, discovery.accept()).await.unwrap();
+    member.signal(Signal::SIGTERM);
+    test_dir.wait_for_log("received signal").await;
+    audit.set_len(0).unwrap();
+    assert_eq!(member.wait().signal(), Some(Signal::SIGTERM as i32));
+    assert!(std::fs::read_to_string(path).unwrap().contains("audit lines were lost"), "{}", test_dir.log());
+}
+
 /// Stops the script and its members when the test ends, even on failure.
 struct Script(Member);
 

@@ -141,7 +141,7 @@ impl Threads {
 pub(super) fn run(config: &Config, shared: &Shared) -> Result<ExitReason<c_int>, Failure> {
     if !config.audit.outputs.is_empty() {
         let log = AuditLog::open(&config.audit, &config.start_options.name).map_err(Failure::AuditLog)?;
-        shared.audit_log.get_or_init(|| Arc::new(log));
+        shared.environment.shutdown.flush_before_exit(shared.audit_log.get_or_init(|| Arc::new(log)));
     }
     let result = run_and_restart(config, shared);
     shared.audit_log.get().inspect(|log| log.outputs.flush());

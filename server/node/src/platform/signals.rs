@@ -7,9 +7,10 @@
 //! signal in every phase.
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 
+use detcd_services::audit::AuditLog;
 use nix::libc::{self, c_int};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -41,6 +42,7 @@ pub struct ShutdownSignal {
     received: watch::Sender<Option<c_int>>,
     /// The number of [`RunningGuard`]s.
     guards: Arc<AtomicUsize>,
+    audit_log: Arc<OnceLock<Weak<AuditLog>>>,
 }
 
 /// While this guard exists, a signal triggers a graceful shutdown instead of an immediate exit.
@@ -74,6 +76,7 @@ impl ShutdownSignal {
                     tracing::info!(signal, "received signal; shutting down...");
                 }
                 if !sender.deliver(signal) {
+                    sender.audit_log.get().and_then(Weak::upgrade).inspect(|log| log.outputs.flush());
                     exit(signal);
                 }
             }
@@ -91,6 +94,11 @@ impl ShutdownSignal {
             first.get_or_insert(signal);
         });
         is_handled
+    }
+
+    /// A member that restarts itself may have unwritten audit records from before. The flush has a timeout.
+    pub(crate) fn flush_before_exit(&self, audit_log: &Arc<AuditLog>) {
+        self.audit_log.get_or_init(|| Arc::downgrade(audit_log));
     }
 
     /// Marks the member as running until the guard is dropped.
