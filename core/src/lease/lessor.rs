@@ -6,7 +6,7 @@
 //! - **Never early.** A lease is not revoked until its TTL has passed since the last acknowledged renewal. The caller
 //!   acknowledges a renewal only after a quorum has confirmed the lessor's term, in a round that started after the
 //!   renewal arrived. Any later leader therefore starts its timers after that arrival. Renewals through etcd
-//!   ([`Lessor::is_confirmed`]) or by earlier detcd leaders rely on an older confirmation, so a new leader also adds
+//!   ([`Lessor::is_confirmed`]) or an earlier detcd member rely on an older confirmation, so a new leader also adds
 //!   [`LessorConfig::extension`] to every lease from an earlier term. A lease with a stored checkpoint is not extended,
 //!   because no renewal was acknowledged since then.
 //! - **Bounded lateness.** Expiry is late by at most one tick per [`LessorConfig::revokes_max`] leases that expire

@@ -11,7 +11,7 @@
 //!
 //! The old leader must also not renew a client lease that its successor has revoked. Earlier detcd leaders acknowledge
 //! renewals for [`CONFIRMATION_WINDOW`] after a confirmation, so a refused follower withholds its vote for longer than
-//! that. Current leaders confirm each renewal, except those from etcd, which turns fast failover off.
+//! that. Current leaders do so only for earlier detcd followers, and for etcd, which turns fast failover off.
 
 use core::cmp::Reverse;
 use core::time::Duration;

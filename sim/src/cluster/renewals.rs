@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use detcd_core::ids::LeaseId;
+use detcd_core::raft::failover::CONFIRMATION_WINDOW;
 use detcd_io::store::leases::LeaseSettings;
 use detcd_member::compose::lease_settings;
 use detcd_proto::etcdserverpb as pb;
@@ -55,6 +56,8 @@ pub enum Disruption {
     IsolateLeader,
     /// The leader serves an etcd follower. It must add no round trip, and stop within an election timeout once cut off.
     EtcdFollower,
+    /// The same for an earlier detcd follower, but only within the confirmation window.
+    EarlierFollower,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -193,6 +196,7 @@ impl Scenario {
             Disruption::KillLeader => cluster.worlds[first].machine().crash(Crash::Kill),
             Disruption::IsolateLeader => isolate(cluster, first).await?,
             Disruption::EtcdFollower => serve_etcd_follower(cluster, first).await?,
+            Disruption::EarlierFollower => serve_earlier_follower(cluster, first).await?,
             Disruption::RollingRestart => {
                 for offset in 0..self.members {
                     cluster.worlds[(first + offset) % self.members].stop().await?;
@@ -270,6 +274,27 @@ async fn serve_etcd_follower(cluster: &mut Cluster, leader: usize) -> Result<(),
     }
     cluster.net.heal_partition();
     Ok(())
+}
+
+async fn serve_earlier_follower(cluster: &Cluster, leader: usize) -> Result<(), Violation> {
+    let (member, node) = cluster.net.server_at(leader).expect("the leader runs");
+    let renewals = node.spawn(async move {
+        let (leases, started) = (Leases::new(&member), tokio::time::Instant::now());
+        let renew = || leases.renew_lease_for_earlier_detcd(LeaseId(1));
+        renew().await.expect("the leader renews");
+        for _ in 0..100 {
+            let (age, is_reused) = (started.elapsed(), matches!(renew().now_or_never(), Some(Ok(1..))));
+            if is_reused != (age <= CONFIRMATION_WINDOW) {
+                return Err(Violation::new(
+                    Invariant::Lease,
+                    format!("confirmation reused after {age:?}: {is_reused}"),
+                ));
+            }
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        Ok(())
+    });
+    renewals.await.expect("the leader runs")
 }
 
 fn links_of(cluster: &Cluster, member: usize) -> Vec<(usize, usize)> {

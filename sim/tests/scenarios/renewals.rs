@@ -65,14 +65,22 @@ fn renewal_from_etcd_waits_for_no_quorum_while_leadership_is_confirmed() {
     assert_pass([1, 100].map(|round_trip_millis| Scenario { round_trip_millis, ..base }));
 }
 
+#[test]
+fn renewal_from_an_earlier_detcd_reuses_a_confirmation_only_within_the_window() {
+    let base = Scenario { leases_per_stream: 10, disruption: Disruption::EarlierFollower, ..BASE };
+    assert_pass([1, 20, 100].map(|round_trip_millis| Scenario { round_trip_millis, ..base }));
+}
+
 /// Random runs rarely show etcd's issue 15247, because the next leader's extension usually covers the false renewal.
 #[cfg(mutants)]
 #[test]
 fn renewal_without_a_quorum_is_detected() {
     let mutant = detcd_sim::mutants::Mutant::Core(detcd_core::mutants::Mutant::RenewedUnproved);
-    let scenario = Scenario { leases_per_stream: 10, disruption: Disruption::IsolateLeader, ..BASE };
-    let violation = scenario.run_with(Some(mutant), TraceOutput::Discard).unwrap_err();
-    assert_eq!(violation.invariant, detcd_sim::check::Invariant::Lease, "{violation:?}");
+    for disruption in [Disruption::IsolateLeader, Disruption::EtcdFollower, Disruption::EarlierFollower] {
+        let scenario = Scenario { leases_per_stream: 10, disruption, ..BASE };
+        let violation = scenario.run_with(Some(mutant), TraceOutput::Discard).unwrap_err();
+        assert_eq!(violation.invariant, detcd_sim::check::Invariant::Lease, "{violation:?}");
+    }
 }
 
 #[test]

@@ -324,7 +324,11 @@ async fn renew<B: Backend>(State(MembersApi(member)): State<MembersApi<B>>, requ
     };
     Failpoint::BeforeServeHTTPLeaseRenew.hit_async().await;
     let (leases, id) = (Leases::new(&member), LeaseId(keep_alive.id));
-    let ttl = if is_from_etcd { leases.renew_lease_for_etcd(id).await } else { leases.renew_lease_locally(id).await };
+    let ttl = if is_from_etcd {
+        leases.renew_lease_for_etcd(id).await
+    } else {
+        leases.renew_lease_for_earlier_detcd(id).await
+    };
     match ttl {
         Ok(0) => text(StatusCode::NOT_FOUND, LEASE_NOT_FOUND.to_owned()),
         Ok(ttl) => {

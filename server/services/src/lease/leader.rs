@@ -2,13 +2,15 @@
 //!
 //! Invariant: a result is returned only after a quorum has confirmed the lessor's term, in a round that started after
 //! the renewal arrived. No clock takes part in that. After waiting for apply, the lessor is called again, because its
-//! earlier results are stale (etcd issue 20590). [`Leases::renew_lease_for_etcd`] alone reuses a confirmation.
+//! earlier results are stale (etcd issue 20590). Only peers that send no batches get a reused confirmation.
 
 use std::sync::atomic::Ordering;
 
 use detcd_common::status::Refused;
 use detcd_core::ids::{LeaseId, Term};
 use detcd_core::lease::Renewal;
+use detcd_core::raft::failover::CONFIRMATION_WINDOW;
+use detcd_io::clock::Instant;
 use detcd_io::failpoints::Failpoint;
 use detcd_io::store::backend::Backend;
 use detcd_io::workers::leases::{catch_up, clear_checkpoints};
@@ -36,7 +38,23 @@ impl<B: Backend> Leases<'_, B> {
         self.renew_lease_locally(id).await
     }
 
-    /// Renews one lease for a peer that sends no batches. Never forwards the request.
+    /// Like [`Self::renew_lease_for_etcd`], for an earlier detcd peer. Fast failover may be on, so a confirmation lasts
+    /// only for [`CONFIRMATION_WINDOW`], as under a leader of that peer's release.
+    ///
+    /// # Errors
+    /// As for [`Self::renew_lease_locally`].
+    pub async fn renew_lease_for_earlier_detcd(&self, id: LeaseId) -> Result<i64, Status> {
+        let (term, arrived) = (self.member.driver().state().leader_term(), Instant::now());
+        let window = *self.member.renewals().confirmation_window();
+        if window.is_some_and(|(confirmed, end)| Some(confirmed) == term && arrived <= end) {
+            return self.renew_lease_for_etcd(id).await;
+        }
+        let ttl = self.renew_lease_locally(id).await?;
+        *self.member.renewals().confirmation_window() = term.map(|term| (term, arrived + CONFIRMATION_WINDOW));
+        Ok(ttl)
+    }
+
+    /// Renews one lease after a confirmation of its own. Never forwards the request.
     ///
     /// # Errors
     /// [`Refused::NotPrimary`] if this member is not the leader or cannot confirm that it is.

@@ -8,6 +8,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use detcd_core::ids::{LeaseId, MemberId, Term};
+use detcd_io::clock::Instant;
 use tokio::sync::{Semaphore, oneshot};
 
 /// The most renewals in one request to the leader.
@@ -44,6 +45,8 @@ pub(crate) struct RenewalQueues {
     /// The last leader that took no batches. An upgrade restarts it, so this holds for one term.
     unbatched_leader: Mutex<Option<(MemberId, Term)>>,
     pub(crate) single_requests: Semaphore,
+    /// The term that this leader last confirmed for an earlier detcd peer, and until when it may rely on that.
+    confirmation_window: Mutex<Option<(Term, Instant)>>,
 }
 
 impl Default for RenewalQueues {
@@ -55,6 +58,7 @@ impl Default for RenewalQueues {
             apply: queue(2),
             unbatched_leader: Mutex::default(),
             single_requests: Semaphore::new(SINGLE_REQUESTS_MAX),
+            confirmation_window: Mutex::default(),
         }
     }
 }
@@ -70,6 +74,10 @@ impl RenewalQueues {
 
     pub(crate) fn unbatched_leader(&self) -> MutexGuard<'_, Option<(MemberId, Term)>> {
         self.unbatched_leader.lock().expect("a panic aborts the process")
+    }
+
+    pub(crate) fn confirmation_window(&self) -> MutexGuard<'_, Option<(Term, Instant)>> {
+        self.confirmation_window.lock().expect("a panic aborts the process")
     }
 }
 
