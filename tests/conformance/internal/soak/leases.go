@@ -49,6 +49,10 @@ func (r *run) hold(ctx context.Context, c *client) {
 	}
 	if ctx.Err() == nil {
 		r.count("renewed leases lost")
+		// Leases are lost by the thousand, so log one per second.
+		if now := time.Now().Unix(); r.lastLeaseLoss.Swap(now) != now {
+			r.log("%s gave up on lease %x", c.name, lease.ID)
+		}
 		if quorum := r.healthyQuorum(heldTTL); quorum != nil {
 			r.fail("lease: %x was lost, although %v were healthy", lease.ID, quorum)
 		}

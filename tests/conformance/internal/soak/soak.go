@@ -61,6 +61,8 @@ type run struct {
 	// health is impaired by the faults that may stop the whole cluster.
 	health health
 	values atomic.Int64
+	// lastLeaseLoss is in Unix seconds.
+	lastLeaseLoss atomic.Int64
 
 	mutex  sync.Mutex
 	counts map[string]int
