@@ -121,7 +121,7 @@ func (r *run) checkRestore(revision int64) error {
 	if err := restored.Start(); err != nil {
 		return err
 	}
-	c, err := r.dial("root", byPassword, restored.URL())
+	c, err := r.dial("root", byPassword, []string{restored.URL()})
 	if err != nil {
 		return err
 	}

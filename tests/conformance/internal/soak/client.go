@@ -3,6 +3,7 @@ package soak
 import (
 	"context"
 	"fmt"
+	"sync/atomic"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -21,7 +22,8 @@ const (
 
 type client struct {
 	*clientv3.Client
-	name string
+	name     string
+	renewals atomic.Pointer[renewalStream]
 }
 
 func clientURLs(servers []*server) (urls []string) {
@@ -35,7 +37,7 @@ func clientURLs(servers []*server) (urls []string) {
 func (r *run) connect(user string, login login, servers ...*server) *client {
 	c := &client{name: fmt.Sprint(user, "@", servers)}
 	r.eventually("login of "+c.name, func(context.Context) (err error) {
-		if c.Client, err = r.dial(user, login, clientURLs(servers)...); err == nil {
+		if c.Client, err = r.dial(user, login, clientURLs(servers), c.traceRenewals); err == nil {
 			r.cleanups = append(r.cleanups, func() { c.Close() })
 		}
 		return err
@@ -43,13 +45,14 @@ func (r *run) connect(user string, login login, servers ...*server) *client {
 	return c
 }
 
-func (r *run) dial(user string, login login, urls ...string) (_ *clientv3.Client, err error) {
+func (r *run) dial(user string, login login, urls []string, interceptors ...grpc.StreamClientInterceptor) (_ *clientv3.Client, err error) {
 	// gRPC's default backoff of up to two minutes would hide a member's recovery.
 	reconnect := grpc.ConnectParams{
 		Backoff: backoff.Config{BaseDelay: 200 * ms, Multiplier: 2, MaxDelay: time.Second}, MinConnectTimeout: 3 * time.Second,
 	}
 	config := clientv3.Config{
-		Context: r.ctx, Endpoints: urls, Logger: zap.NewNop(), DialOptions: []grpc.DialOption{grpc.WithConnectParams(reconnect)},
+		Context: r.ctx, Endpoints: urls, Logger: zap.NewNop(),
+		DialOptions: []grpc.DialOption{grpc.WithConnectParams(reconnect), grpc.WithChainStreamInterceptor(interceptors...)},
 		DialTimeout: 10 * time.Second, DialKeepAliveTime: 10 * time.Second, DialKeepAliveTimeout: 3 * time.Second,
 	}
 	commonName := user

@@ -15,7 +15,7 @@ import (
 // The requests in this file may fail, because other faults are active.
 
 func (i injection) overload() error {
-	flooder, err := i.dial("app", byCertificate, clientURLs(i.members)...)
+	flooder, err := i.dial("app", byCertificate, clientURLs(i.members))
 	if err != nil {
 		i.note("%v", err)
 		return nil

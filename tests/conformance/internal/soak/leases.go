@@ -22,6 +22,9 @@ func (r *run) startLeases() {
 		r.repeat(time.Second, 5*time.Second, func(ctx context.Context) { r.incrementUnderLock(ctx, c) })
 	}
 	holders := []*client{clients[0], r.connect("app", byCertificate, r.members...)}
+	for _, holder := range holders {
+		r.logBacklog(holder)
+	}
 	for index := range r.Leases {
 		r.repeat(5*time.Second, 24*time.Hour, func(ctx context.Context) { r.hold(ctx, holders[index%len(holders)]) })
 	}
@@ -51,7 +54,7 @@ func (r *run) hold(ctx context.Context, c *client) {
 		r.count("renewed leases lost")
 		// Leases are lost by the thousand, so log one per second.
 		if now := time.Now().Unix(); r.lastLeaseLoss.Swap(now) != now {
-			r.log("%s gave up on lease %x", c.name, lease.ID)
+			r.log("%s gave up on lease %x: %s", c.name, lease.ID, r.describeRenewals(c.renewals.Load()))
 		}
 		if quorum := r.healthyQuorum(heldTTL); quorum != nil {
 			r.fail("lease: %x was lost, although %v were healthy", lease.ID, quorum)
