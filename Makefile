@@ -45,8 +45,9 @@ PORTABLE = $(or $(CARGO_TARGET_DIR),target)/portable
 PREVIOUS ?= $(shell git describe --tags --abbrev=0 HEAD~ 2>/dev/null || echo HEAD~)
 PREVIOUS_PROGRAM = $(shell [ -f "$(PREVIOUS)" ] && realpath "$(PREVIOUS)")
 PREVIOUS_BUILD = $(dir $(RELEASE))previous
-BUILD_PREVIOUS = $(if $(PREVIOUS_PROGRAM),,./tests/conformance/previous.sh "$(PREVIOUS)" $(PREVIOUS_BUILD))
-WITH_PREVIOUS = -previous "$(or $(PREVIOUS_PROGRAM),$(PREVIOUS_BUILD)/quick/detcd)"
+PREVIOUS_PROFILE = quick
+BUILD_PREVIOUS = $(if $(PREVIOUS_PROGRAM),,./tests/conformance/previous.sh "$(PREVIOUS)" $(PREVIOUS_BUILD) $(PREVIOUS_PROFILE))
+WITH_PREVIOUS = -previous "$(or $(PREVIOUS_PROGRAM),$(PREVIOUS_BUILD)/$(PREVIOUS_PROFILE)/detcd)"
 IS_MIXED = $(filter-out 0,$(MIXED))
 # The report of `make bench`.
 BENCH_REPORT = $(or $(OUT),target/bench.md)
@@ -248,6 +249,8 @@ corpus: ## Regenerate the golden files that etcd writes
 
 ##@ Test real processes
 
+# An unoptimized leader is too slow for the renewals of an etcd follower, whose clients then lose leases.
+soak: PREVIOUS_PROFILE = release
 soak: build ## Inject overlapping faults for MINUTES (SEED, ONLY, ARGS; MIXED=1: with etcd and PREVIOUS; needs root and weed)
 	$(if $(IS_MIXED),$(BUILD_PREVIOUS))
 	cd tests/conformance && go run ./cmd/drill soak -detcd $(RELEASE)/detcd -seed $(SEED) -duration $(MINUTES)m -only '$(ONLY)' $(if $(IS_MIXED),$(WITH_PREVIOUS)) $(ARGS)

@@ -1,8 +1,8 @@
 #!/bin/sh
-# Builds detcd at a git revision as DIRECTORY/quick/detcd, for the upgrade drill. Run from the repository root:
-#   previous.sh REVISION DIRECTORY
+# Builds detcd at a git revision as DIRECTORY/PROFILE/detcd. Run from the repository root:
+#   previous.sh REVISION DIRECTORY [PROFILE]
 set -eu
-revision=$1 directory=$2
+revision=$1 directory=$2 profile=${3:-quick}
 commit=$(git rev-parse --verify --quiet "$revision^{commit}") || {
     echo "PREVIOUS=$revision is neither a binary nor a git revision. A shallow clone needs \`git fetch --unshallow\`." >&2
     exit 1
@@ -17,4 +17,4 @@ if [ "$(cat "$source/.commit" 2>/dev/null)" != "$commit" ]; then
     echo "$commit" >"$source/.commit"
 fi
 cd "$source"
-cargo build --locked --profile quick --target-dir .. -p detcd-server
+cargo build --locked --profile "$profile" --target-dir .. -p detcd-server

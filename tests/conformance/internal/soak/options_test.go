@@ -2,6 +2,7 @@ package soak
 
 import (
 	"os"
+	"os/exec"
 	"strings"
 	"testing"
 )
@@ -26,6 +27,15 @@ func TestWrongSetupIsRefusedBeforeAnyFileExists(t *testing.T) {
 		err := Run(t.Context(), options, dir)
 		if files, _ := os.ReadDir(dir); err == nil || !strings.Contains(err.Error(), cause) || len(files) > 0 {
 			t.Errorf("got %v and %d files, want %q", err, len(files), cause)
+		}
+	}
+}
+
+func TestMixedClusterRunsAReleaseBuildOfThePreviousRevision(t *testing.T) {
+	commands, err := exec.Command("make", "--dry-run", "-C", "../../../..", "soak", "MIXED=1", "PREVIOUS=HEAD").CombinedOutput()
+	for _, want := range []string{"/previous release\n", `/previous/release/detcd"`} {
+		if err != nil || !strings.Contains(string(commands), want) {
+			t.Errorf("got %v, and no %q in\n%s", err, want, commands)
 		}
 	}
 }
