@@ -326,14 +326,9 @@ impl<D: Disk> Wal<D> {
         old.file.sync_all().await.map_err(Fault::disk("sync", &old.path))?;
 
         let name = SegmentName { seq: old.name.seq + 1, index: Index(self.last_index.0.saturating_add(1)) };
-        let mut header = Vec::new();
         let crc = self.end.crc;
         self.allocation.active_bytes = 0;
-        record::encode_crc(&mut header, self.end.crc);
-        entry::put_metadata(&mut header, &mut self.end.crc, self.metadata);
-        if !entry::is_empty(&self.state) {
-            entry::put_state(&mut header, &mut self.end.crc, &self.state);
-        }
+        let header = self.encode_segment_header();
         file.write_all_at(&header, 0).await.map_err(Fault::disk("write", &spare_path))?;
         file.sync_all().await.map_err(Fault::disk("sync", &spare_path))?;
         add(&self.stats.bytes, header.len() as u64);
@@ -355,6 +350,17 @@ impl<D: Disk> Wal<D> {
         self.end.offset = header.len() as u64;
         self.failed = false;
         Ok(())
+    }
+
+    /// Encodes the records that let a replay start at a segment, and advances the running checksum past them.
+    fn encode_segment_header(&mut self) -> Vec<u8> {
+        let mut header = Vec::new();
+        record::encode_crc(&mut header, self.end.crc);
+        entry::put_metadata(&mut header, &mut self.end.crc, self.metadata);
+        if !entry::is_empty(&self.state) {
+            entry::put_state(&mut header, &mut self.end.crc, &self.state);
+        }
+        header
     }
 
     /// Makes the rename of a new segment durable.

@@ -15,6 +15,7 @@ use detcd_core::raft::{Entry, EntryRange};
 use super::decoder::{Decoder, Source};
 use super::error::{DecodeErrorKind, WalError};
 use super::record::Kind;
+use super::recover::open_decoder;
 use super::replay::Recovered;
 use super::segment::{SegmentName, select_segments};
 use crate::disk::{Access, Disk};
@@ -69,7 +70,7 @@ impl<D: Disk> EntryReader<D> {
         let mut batch = Batch { range, entries: Vec::new(), bytes_left: bytes_max };
         for &segment in names.iter().filter(|name| cursor.segment <= **name) {
             let start = if segment == cursor.segment { cursor } else { Cursor::at_start(segment) };
-            match self.read_segment(start, &mut batch).await {
+            match self.read_segment(&all, start, &mut batch).await {
                 Ok(None) => {}
                 Ok(Some(end)) => {
                     self.cursors.push_back(end);
@@ -86,7 +87,7 @@ impl<D: Disk> EntryReader<D> {
             let Some(&segment) = earlier.next_back() else {
                 return Err(WalError::FileNotFound { dir: self.dir.clone(), index: range.first.0 });
             };
-            self.read_segment(Cursor::at_start(segment), &mut batch).await?;
+            self.read_segment(&all, Cursor::at_start(segment), &mut batch).await?;
         }
         Ok(batch.entries)
     }
@@ -116,7 +117,35 @@ impl<D: Disk> EntryReader<D> {
     }
 
     /// Adds the entries of one segment to `batch`. Returns the position at which the batch became complete, if it did.
-    async fn read_segment(&self, start: Cursor, batch: &mut Batch) -> Result<Option<Cursor>, WalError> {
+    async fn read_segment(
+        &self,
+        all: &[SegmentName],
+        start: Cursor,
+        batch: &mut Batch,
+    ) -> Result<Option<Cursor>, WalError> {
+        let result = self.read_records(start, batch).await;
+        // etcd and earlier releases append to an empty last segment without a header, and a replay accepts that.
+        if matches!(&result, Err(WalError::Corrupt(error)) if error.offset == 0)
+            && let Some(crc) = self.checksum_after(&all[..all.partition_point(|name| *name < start.segment)]).await
+        {
+            return self.read_records(Cursor { crc, ..start }, batch).await;
+        }
+        result
+    }
+
+    /// The running checksum at the end of `names`, computed from the newest of them that has a header.
+    async fn checksum_after(&self, names: &[SegmentName]) -> Option<u32> {
+        for first in (0..names.len()).rev() {
+            let mut decoder = open_decoder(&self.disk, &self.dir, &names[first..]).await.ok()?;
+            if let Ok(Some(_)) = decoder.next().await {
+                while decoder.next().await.ok()?.is_some() {}
+                return Some(decoder.crc());
+            }
+        }
+        None
+    }
+
+    async fn read_records(&self, start: Cursor, batch: &mut Batch) -> Result<Option<Cursor>, WalError> {
         let path = self.dir.join(start.segment.to_string());
         let file = self.disk.open(&path, Access::Read).await.map_err(Fault::disk("open", &path))?;
         let mut decoder = Decoder::resume(Source::new(Arc::new(file), path).await?, start.offset, start.crc);
@@ -156,8 +185,10 @@ mod tests {
 
     use super::*;
     use crate::disk::MemoryDisk;
+    use crate::wal::entry::put_entry;
     use crate::wal::fuzz::ready;
-    use crate::wal::{EMPTY_WRITE, Metadata, Options, Wal, list_segments, read_within};
+    use crate::wal::record::encode_crc;
+    use crate::wal::{EMPTY_WRITE, Metadata, Options, SnapshotRecord, Wal, list_segments, read_within};
 
     const DIR: &str = "d/wal";
 
@@ -211,6 +242,58 @@ mod tests {
                 prop_assert_eq!(&batch[..], &log[first..first + batch.len()]);
                 prop_assert!(batch.iter().rev().skip(1).map(Log::memory_of).sum::<u64>() <= bytes_max);
             }
+        }
+    }
+
+    /// Adds a last segment for entry `index`. Returns its path.
+    fn add_segment(disk: &MemoryDisk, index: Index, bytes: Vec<u8>) -> PathBuf {
+        let seq = ready(list_segments(disk, Path::new(DIR))).unwrap().len() as u64;
+        let path = Path::new(DIR).join(SegmentName { seq, index }.to_string());
+        disk.put(&path, bytes);
+        path
+    }
+
+    fn reopen(disk: &MemoryDisk, start: LogPosition) -> Wal<MemoryDisk> {
+        ready(Wal::open(disk.clone(), Options::new(DIR), start)).unwrap().0
+    }
+
+    #[test]
+    fn last_segment_regains_its_header_and_outlives_the_earlier_ones() {
+        for (has_crc_record, size) in [(false, 0), (false, 512), (true, 512)] {
+            let (disk, log) = write_wal(&[(0, 3)]);
+            let mut bytes = Vec::new();
+            if has_crc_record {
+                encode_crc(&mut bytes, reopen(&disk, LogPosition::ZERO).end.crc);
+            }
+            bytes.resize(size, 0);
+            let earlier = ready(list_segments(&disk, Path::new(DIR))).unwrap();
+            add_segment(&disk, Index(4), bytes);
+            let mut wal = reopen(&disk, LogPosition::ZERO);
+            let (metadata, position) = (wal.metadata(), LogPosition { term: Term(1), index: Index(4) });
+            wal.append(&Write { entries: vec![Entry { index: Index(4), ..log[0].clone() }], ..EMPTY_WRITE });
+            ready(wal.save_snapshot(&SnapshotRecord { position, conf_state: None })).unwrap();
+            drop(wal);
+            for name in earlier {
+                ready(disk.remove_file(&Path::new(DIR).join(name.to_string()))).unwrap();
+            }
+            assert_eq!(reopen(&disk, position).metadata(), metadata);
+        }
+    }
+
+    #[test]
+    fn segments_without_a_header_are_read_and_verified() {
+        let (disk, log) = write_wal(&[(0, 3)]);
+        for index in [Index(4), Index(5)] {
+            let (entry, mut bytes) = (Entry { index, ..log[0].clone() }, Vec::new());
+            put_entry(&mut bytes, &mut reopen(&disk, LogPosition::ZERO).end.crc, &entry);
+            let mut damaged = bytes.clone();
+            damaged[50] ^= 1;
+            let path = add_segment(&disk, index, damaged);
+            let mut reader = EntryReader::new(disk.clone(), Path::new(DIR));
+            let mut read = || ready(reader.read(EntryRange { first: index, last: index, term: Term(1) }, u64::MAX));
+            assert!(matches!(read(), Err(WalError::Corrupt(error)) if error.file == path));
+            disk.put(&path, bytes);
+            assert_eq!(read().unwrap(), [entry]);
         }
     }
 

@@ -152,6 +152,9 @@ pub fn encode(out: &mut Vec<u8>, crc: &mut u32, kind: Kind, parts: &[&[u8]]) {
     out.extend_from_slice(&[0; FRAME_ALIGN_BYTES][..pad_bytes]);
 }
 
+/// The size of the frame that [`encode_crc`] appends, for any checksum.
+pub(super) const CRC_FRAME_BYTES: u64 = 16;
+
 /// Appends the first frame of a segment: the running checksum at the end of the previous segment, or zero for the
 /// first.
 pub fn encode_crc(out: &mut Vec<u8>, previous: u32) {

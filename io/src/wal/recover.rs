@@ -14,7 +14,7 @@ use detcd_core::raft::LogPosition;
 use super::decoder::{Decoder, Source};
 use super::entry::{self, Metadata, SnapshotRecord};
 use super::error::{DecodeError, DecodeErrorKind, WalError};
-use super::record::{FRAME_HEADER_BYTES, Kind};
+use super::record::{CRC_FRAME_BYTES, FRAME_HEADER_BYTES, Kind};
 use super::repair::{back_up_segment, repair};
 use super::replay::{Recovered, Replay, or_malformed};
 use super::segment::{Segment, SegmentName, is_zero_from, list_segments, select_segments};
@@ -278,6 +278,10 @@ impl<D: Disk> Wal<D> {
         wal.state = recovered.hard_state;
         wal.last_index = last;
         wal.snapshot_index = newest.map_or(start.index, |newest| newest.index.max(start.index));
+        // A truncated last segment needs its header again, or it is unreadable once the earlier ones are purged.
+        if offset <= CRC_FRAME_BYTES {
+            wal.end.pending = wal.encode_segment_header();
+        }
         Ok((wal, recovered, newest))
     }
 
