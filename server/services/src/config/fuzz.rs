@@ -151,7 +151,9 @@ fn check_sources_agree(args: &[String]) {
     assert_eq!(read(&[], &variables, no_file).result, expected, "as variables: {variables:?}");
     if set().all(|(flag, _)| flag.yaml.is_some()) && !is_source_specific(&expected) {
         let file = config_file(set());
-        let by_file = read(&["--config-file=f".to_owned()], &[], |_: &Path| Ok(file.clone().into_bytes())).result;
+        // No flag can name this path, because an argument is one line. Other files are missing for every source.
+        let only_config = |path: &Path| if path == "f\n" { Ok(file.clone().into_bytes()) } else { no_file(path) };
+        let by_file = read(&["--config-file=f\n".to_owned()], &[], only_config).result;
         assert_eq!(by_file, expected, "as a file: {file}");
     }
 }
