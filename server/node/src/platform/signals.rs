@@ -2,9 +2,9 @@
 //!
 //! A dedicated thread handles SIGTERM, SIGINT and SIGHUP from the start of the process. A running member is notified
 //! and shuts down gracefully; further signals have no effect. A member that is still starting or restarting may be
-//! blocked on anything, so the process exits immediately, as it always does on SIGQUIT. This is safe because startup
-//! tolerates an interruption at any point, as by a power loss. A member that must leave an export for etcd handles the
-//! signal in every phase.
+//! blocked on anything, so the process only flushes the audit log and exits. SIGQUIT skips the flush. This is safe
+//! because startup tolerates an interruption at any point, as by a power loss. A member that must leave an export for
+//! etcd handles the signal in every phase.
 
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
