@@ -6,9 +6,10 @@ use bytes::Bytes;
 use detcd_core::ids::Index;
 use detcd_core::raft::{Entry, HardState, LogPosition};
 
+use super::chain::{Chain, Mode, open_decoder};
 use super::decoder::Decoder;
 use super::record::{FRAME_HEADER_BYTES, FrameHeader, Record};
-use super::recover::{open_decoder, segment_metadata};
+use super::recover::segment_metadata;
 use super::replay::Replay;
 use super::segment::{is_zero_from, remove_if_exists, select_segments, spare_path};
 use super::{
@@ -98,7 +99,8 @@ pub async fn read_intact(
     let segment = read_all(disk, decoder.path(), u64::MAX).await.map_err(Fault::disk("read", decoder.path()))?;
     let Some((offset, crc)) = find_chain(&segment.into(), decoder.offset() as usize) else { return Ok(before) };
     let damaged = names.partition_point(|name| Some(*name) < SegmentName::of_path(decoder.path()));
-    let mut decoder = open_decoder(disk, dir, &names[damaged..]).await?.starting_at(offset as u64, crc);
+    let chain = Chain::open_only(disk, dir, &names[damaged..], Mode::Read).await?;
+    let mut decoder = Decoder::new(chain.sources).starting_at(offset as u64, crc);
     let mut replay = Replay::new(applied, resident_bytes_max);
     replay.assume_start();
     // A value can imitate records, but their checksums do not lead on to the watermark.

@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use crc32c::crc32c_append;
 
 use super::error::{DecodeError, DecodeErrorKind, WalError};
-use super::record::{FRAME_HEADER_BYTES, FrameHeader, Kind, Record, SECTOR_BYTES, declared_len, is_torn};
+use super::record::{FRAME_HEADER_BYTES, FrameHeader, Kind, Record, SECTOR_BYTES, declared_len, first_kind, is_torn};
 use crate::disk::File;
 use crate::fault::Fault;
 use crate::mutants::mutated;
@@ -37,6 +37,17 @@ impl<F: File> Source<F> {
     pub(crate) async fn new(file: Arc<F>, path: PathBuf) -> Result<Self, Fault> {
         let size_bytes = file.size().await.map_err(Fault::disk("read the length of", &path))?;
         Ok(Self { file, path, size_bytes, read_offset: 0, buffer: BytesMut::new() })
+    }
+
+    /// The type of the segment's first record other than a checksum. No record may have been consumed yet.
+    pub(crate) async fn first_kind(&mut self) -> Result<Option<Kind>, Fault> {
+        let buffered = self.fill(self.size_bytes.min(SECTOR_BYTES) as usize).await?;
+        Ok(first_kind(&self.buffer[..buffered]))
+    }
+
+    /// Whether the segment has records, but no header. No record may have been consumed yet.
+    pub(crate) async fn is_headerless(&mut self) -> Result<bool, Fault> {
+        Ok(matches!(self.first_kind().await?, Some(Kind::Entry | Kind::State | Kind::Snapshot)))
     }
 
     /// Reads until `count` bytes are buffered or the file ends, and returns how many of them are available. Memory use

@@ -16,9 +16,10 @@
 //! Suggested reading order:
 //!
 //! - Format: record.rs (framing), entry.rs (payloads), segment.rs (files)
-//! - Recovery: decoder.rs, replay.rs, recover.rs, repair.rs (torn writes), watermark.rs, damaged.rs
+//! - Recovery: chain.rs, decoder.rs, replay.rs, recover.rs, repair.rs (torn writes), watermark.rs, damaged.rs
 //! - Operation: space.rs, writer.rs (the writer task), reader.rs (evicted entries)
 
+mod chain;
 mod damaged;
 mod decoder;
 pub mod entry;
@@ -36,7 +37,7 @@ mod space;
 mod watermark;
 mod writer;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -99,6 +100,8 @@ pub struct Wal<D: Disk> {
     metadata: Metadata,
     /// The locked segments that are still needed, oldest first. The last one is active.
     segments: VecDeque<Segment<D::File>>,
+    /// Segments that can be decoded only after their predecessor.
+    headerless: BTreeSet<SegmentName>,
     allocation: Allocation<D::File>,
     end: AppendPosition,
     /// The newest hard state, repeated at the start of the next segment.
@@ -182,6 +185,7 @@ impl<D: Disk> Wal<D> {
             options,
             metadata,
             segments,
+            headerless: BTreeSet::new(),
             allocation,
             end,
             state,
@@ -412,10 +416,11 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Unlocks the segments that cannot contain an entry at or after `index`.
+    /// Unlocks the segments that a replay from `index` does not read.
     fn release_to(&mut self, index: Index) {
         let first_at_or_after = self.segments.iter().position(|segment| segment.name.index >= index);
-        let obsolete = first_at_or_after.unwrap_or(self.segments.len()).saturating_sub(1);
+        let mut earlier = self.segments.range(..first_at_or_after.unwrap_or(self.segments.len()));
+        let obsolete = earlier.rposition(|segment| !self.headerless.contains(&segment.name)).unwrap_or(0);
         self.segments.drain(..obsolete);
         assert!(!self.segments.is_empty());
     }

@@ -12,10 +12,10 @@ use detcd_core::ids::Index;
 use detcd_core::raft::log::Log;
 use detcd_core::raft::{Entry, EntryRange};
 
+use super::chain::open_decoder;
 use super::decoder::{Decoder, Source};
 use super::error::{DecodeErrorKind, WalError};
 use super::record::Kind;
-use super::recover::open_decoder;
 use super::replay::Recovered;
 use super::segment::{SegmentName, select_segments};
 use crate::disk::{Access, Disk};
@@ -187,8 +187,7 @@ mod tests {
     use crate::disk::MemoryDisk;
     use crate::wal::entry::put_entry;
     use crate::wal::fuzz::ready;
-    use crate::wal::record::encode_crc;
-    use crate::wal::{EMPTY_WRITE, Metadata, Options, SnapshotRecord, Wal, list_segments, read_within};
+    use crate::wal::{EMPTY_WRITE, Metadata, Options, Wal, list_segments, read_within};
 
     const DIR: &str = "d/wal";
 
@@ -255,29 +254,6 @@ mod tests {
 
     fn reopen(disk: &MemoryDisk, start: LogPosition) -> Wal<MemoryDisk> {
         ready(Wal::open(disk.clone(), Options::new(DIR), start)).unwrap().0
-    }
-
-    #[test]
-    fn last_segment_regains_its_header_and_outlives_the_earlier_ones() {
-        for (has_crc_record, size) in [(false, 0), (false, 512), (true, 512)] {
-            let (disk, log) = write_wal(&[(0, 3)]);
-            let mut bytes = Vec::new();
-            if has_crc_record {
-                encode_crc(&mut bytes, reopen(&disk, LogPosition::ZERO).end.crc);
-            }
-            bytes.resize(size, 0);
-            let earlier = ready(list_segments(&disk, Path::new(DIR))).unwrap();
-            add_segment(&disk, Index(4), bytes);
-            let mut wal = reopen(&disk, LogPosition::ZERO);
-            let (metadata, position) = (wal.metadata(), LogPosition { term: Term(1), index: Index(4) });
-            wal.append(&Write { entries: vec![Entry { index: Index(4), ..log[0].clone() }], ..EMPTY_WRITE });
-            ready(wal.save_snapshot(&SnapshotRecord { position, conf_state: None })).unwrap();
-            drop(wal);
-            for name in earlier {
-                ready(disk.remove_file(&Path::new(DIR).join(name.to_string()))).unwrap();
-            }
-            assert_eq!(reopen(&disk, position).metadata(), metadata);
-        }
     }
 
     #[test]

@@ -76,6 +76,15 @@ impl Kind {
     }
 }
 
+/// The type of the first record other than a checksum in `prefix`, the first bytes of a segment. Nothing is verified.
+pub(super) fn first_kind(prefix: &[u8]) -> Option<Kind> {
+    let kind = |frame: &[u8]| match frame.get(FRAME_HEADER_BYTES as usize..)? {
+        [TAG_TYPE, number, ..] => Some(Kind::from_number(i64::from(*number))),
+        _ => None,
+    };
+    prefix.chunks(CRC_FRAME_BYTES as usize).map_while(kind).find(|kind| *kind != Kind::Crc)
+}
+
 /// A parsed record whose checksum has not been verified yet.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Record {

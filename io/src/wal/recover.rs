@@ -4,20 +4,20 @@
 //! offset. The disk is not modified until the whole WAL has been read without error, and then only past the last
 //! valid frame.
 
-use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::Arc;
 
 use detcd_core::ids::{Index, MemberId};
 use detcd_core::raft::LogPosition;
 
+use super::chain::{Chain, Mode, open_decoder};
 use super::decoder::{Decoder, Source};
 use super::entry::{self, Metadata, SnapshotRecord};
 use super::error::{DecodeError, DecodeErrorKind, WalError};
 use super::record::{CRC_FRAME_BYTES, FRAME_HEADER_BYTES, Kind};
 use super::repair::{back_up_segment, repair};
 use super::replay::{Recovered, Replay, or_malformed};
-use super::segment::{Segment, SegmentName, is_zero_from, list_segments, select_segments};
+use super::segment::{SegmentName, is_zero_from, list_segments, select_segments};
 use super::{AppendPosition, Options, Wal, Watermark, parent};
 use crate::disk::{Access, Disk, File};
 use crate::fault::Fault;
@@ -197,9 +197,10 @@ impl<D: Disk> Wal<D> {
         floor: Option<AppliedFloor>,
         resident_bytes_max: u64,
     ) -> Result<(Self, Recovered), WalError> {
-        let (wal, recovered, _) = Self::lock_and_replay(disk, options, start, resident_bytes_max).await?;
+        let (mut wal, recovered, _) = Self::lock_and_replay(disk, options, start, resident_bytes_max).await?;
         wal.check_floor(&recovered, start, floor).await?;
         wal.clear_tail().await?;
+        wal.restore_header();
         Ok((wal, recovered))
     }
 
@@ -241,12 +242,13 @@ impl<D: Disk> Wal<D> {
     ) -> Result<Opened<D>, WalError> {
         sync_directories(&disk, &options.dir).await?;
         // Errors can be ignored here: nothing has been modified yet, so the slow path below hits and reports them.
-        if let Ok((wal, recovered, newest)) =
+        if let Ok((mut wal, recovered, newest)) =
             Self::lock_and_replay(disk.clone(), options.clone(), expected, resident_bytes_max).await
             && newest == Some(expected)
         {
             wal.check_floor(&recovered, expected, floor).await?;
             wal.clear_tail().await?;
+            wal.restore_header();
             return Ok(Opened { wal, recovered, snapshot: expected });
         }
         let newest =
@@ -265,12 +267,13 @@ impl<D: Disk> Wal<D> {
     ) -> Result<(Self, Recovered, Option<LogPosition>), WalError> {
         let names = list_segments(&disk, &options.dir).await?;
         let selected = select_segments(&options.dir, &names, start.index)?;
-        let segments = open_segments(&disk, &options.dir, selected, Mode::Write).await?;
-        let mut decoder = Decoder::new(sources(&segments).await?);
+        let Chain { segments, sources } = Chain::open(&disk, &options.dir, selected, Mode::Write).await?;
+        let mut decoder = Decoder::new(sources);
         let mut replay = Replay::new(start, resident_bytes_max);
         replay.run(&mut decoder).await?;
         let (offset, crc) = (decoder.offset(), decoder.crc());
         let newest = replay.newest_snapshot();
+        let headerless = segments.iter().map(|segment| segment.name).filter(|name| !replay.has_header(*name)).collect();
         let (recovered, last) = replay.finish(&options.dir)?;
 
         let end = AppendPosition { offset, crc, pending: Vec::new(), needs_sync: false };
@@ -278,11 +281,18 @@ impl<D: Disk> Wal<D> {
         wal.state = recovered.hard_state;
         wal.last_index = last;
         wal.snapshot_index = newest.map_or(start.index, |newest| newest.index.max(start.index));
-        // A truncated last segment needs its header again, or it is unreadable once the earlier ones are purged.
-        if offset <= CRC_FRAME_BYTES {
-            wal.end.pending = wal.encode_segment_header();
-        }
+        wal.headerless = headerless;
         Ok((wal, recovered, newest))
+    }
+
+    /// Buffers the header of a last segment that has no records, so that it does not depend on the earlier ones.
+    fn restore_header(&mut self) {
+        if self.end.offset <= CRC_FRAME_BYTES {
+            tracing::warn!(path = %self.tail().path.display(), "the last WAL segment is empty; restoring its header");
+            self.end.pending = self.encode_segment_header();
+            let name = self.tail().name;
+            self.headerless.remove(&name);
+        }
     }
 
     /// Opens a WAL. If it ends in a torn write, repairs it once and opens it again, unless the repaired WAL would not
@@ -378,47 +388,4 @@ async fn check_unsynced<D: Disk>(
     floor.map_or(Ok(()), |floor| floor.check(&recovered, start, (&error.file, error.offset)))?;
     let watermark = Watermark::read(disk, dir).await?.filter(|watermark| watermark.metadata == recovered.metadata);
     watermark.map_or(Ok(()), |watermark| watermark.check_end(&error.file, error.offset))
-}
-
-/// Opens segments for reading, without locking them.
-pub(super) async fn open_decoder<D: Disk>(
-    disk: &D,
-    dir: &Path,
-    names: &[SegmentName],
-) -> Result<Decoder<D::File>, Fault> {
-    Ok(Decoder::new(sources(&open_segments(disk, dir, names, Mode::Read).await?).await?))
-}
-
-#[derive(Clone, Copy, Eq, PartialEq)]
-enum Mode {
-    Read,
-    Write,
-}
-
-async fn open_segments<D: Disk>(
-    disk: &D,
-    dir: &Path,
-    names: &[SegmentName],
-    mode: Mode,
-) -> Result<VecDeque<Segment<D::File>>, Fault> {
-    let mut opened = VecDeque::with_capacity(names.len());
-    for name in names {
-        opened.push_back(match mode {
-            Mode::Write => Segment::open(disk, dir, *name).await?,
-            Mode::Read => {
-                let path = dir.join(name.to_string());
-                let file = disk.open(&path, Access::Read).await.map_err(Fault::disk("open", &path))?;
-                Segment { name: *name, path, file: Arc::new(file) }
-            }
-        });
-    }
-    Ok(opened)
-}
-
-async fn sources<F: File>(segments: &VecDeque<Segment<F>>) -> Result<VecDeque<Source<F>>, Fault> {
-    let mut sources = VecDeque::with_capacity(segments.len());
-    for segment in segments {
-        sources.push_back(Source::new(Arc::clone(&segment.file), segment.path.clone()).await?);
-    }
-    Ok(sources)
 }

@@ -11,9 +11,10 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::chain::open_decoder;
 use super::decoder::{Decoder, Source};
 use super::error::WalError;
-use super::segment::{Segment, list_segments, remove_if_exists, spare_path};
+use super::segment::{Segment, SegmentName, list_segments, remove_if_exists, spare_path};
 use crate::disk::{Access, Disk, File, unused_broken_path};
 use crate::fault::Fault;
 
@@ -43,7 +44,7 @@ pub async fn repair<D: Disk>(disk: &D, dir: &Path) -> Result<RepairOutcome, WalE
     };
     let Segment { path, file, .. } = Segment::open(disk, dir, name).await?;
     tracing::info!(path = %path.display(), "repairing");
-    let (offset, Some(error)) = find_end(&file, &path).await? else { return Ok(RepairOutcome::Intact) };
+    let (offset, Some(error)) = find_end(disk, dir, &file, &path).await? else { return Ok(RepairOutcome::Intact) };
     if !error.is_repairable() {
         return Err(error);
     }
@@ -59,12 +60,22 @@ pub async fn repair<D: Disk>(disk: &D, dir: &Path) -> Result<RepairOutcome, WalE
 }
 
 /// Returns the end of a segment's last intact record, and the corruption that follows it, if any.
-async fn find_end<F: File>(file: &Arc<F>, path: &Path) -> Result<(u64, Option<WalError>), Fault> {
-    let mut decoder = Decoder::new(VecDeque::from([Source::new(Arc::clone(file), path.to_owned()).await?]));
+async fn find_end<D: Disk>(
+    disk: &D,
+    dir: &Path,
+    file: &Arc<D::File>,
+    path: &Path,
+) -> Result<(u64, Option<WalError>), WalError> {
+    let mut source = Source::new(Arc::clone(file), path.to_owned()).await?;
+    let mut decoder = match SegmentName::of_path(path) {
+        Some(name) if source.is_headerless().await? => open_decoder(disk, dir, &[name]).await?,
+        _ => Decoder::new(VecDeque::from([source])),
+    };
     loop {
         match decoder.next().await {
             Ok(Some(_)) => {}
-            Err(WalError::Fault(fault)) => return Err(fault),
+            // An offset in an earlier segment says nothing about the end of this one.
+            Err(error) if matches!(error, WalError::Fault(_)) || decoder.path() != path => return Err(error),
             end => return Ok((decoder.offset(), end.err())),
         }
     }
@@ -90,7 +101,10 @@ pub(super) async fn back_up_segment<D: Disk>(
         Err(fault) if fault.is_no_space() => tracing::warn!(%fault, "failed to copy the whole WAL segment"),
         result => return result.map(Some).map(Backup),
     }
-    let (offset, _) = find_end(file, path).await?;
+    let offset = match find_end(disk, dir, file, path).await {
+        Err(WalError::Fault(fault)) => return Err(fault),
+        end => end.map_or(0, |(offset, _)| offset),
+    };
     for frees_spare in [false, true] {
         if frees_spare {
             remove_if_exists(disk, &spare_path(dir, 0)).await?;

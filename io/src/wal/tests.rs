@@ -10,6 +10,7 @@ use super::fuzz::{self, ready};
 use super::*;
 use crate::disk::{Access, MemoryDisk};
 
+mod headerless;
 mod received;
 
 const METADATA: Metadata = Metadata { member: MemberId(7), cluster: 300 };
