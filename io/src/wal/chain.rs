@@ -76,6 +76,16 @@ pub(super) async fn open_decoder<D: Disk>(
     Ok(Decoder::new(Chain::open(disk, dir, names, Mode::Read).await?.sources))
 }
 
+/// Whether a segment is known to start with a header. If it cannot be read, it may depend on its predecessor.
+pub async fn has_header(disk: &impl Disk, dir: &Path, name: SegmentName) -> bool {
+    matches!(read_first_kind(disk, dir, name).await, Ok(Some(Kind::Metadata)))
+}
+
+/// The type of a segment's first record other than a checksum.
+pub(super) async fn read_first_kind(disk: &impl Disk, dir: &Path, name: SegmentName) -> Result<Option<Kind>, Fault> {
+    Chain::open_only(disk, dir, &[name], Mode::Read).await?.sources[0].first_kind().await
+}
+
 async fn open_segment<D: Disk>(disk: &D, dir: &Path, name: SegmentName, mode: Mode) -> Result<Segment<D::File>, Fault> {
     if mode == Mode::Write {
         return Segment::open(disk, dir, name).await;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use detcd_core::ids::Index;
 use detcd_core::raft::{Entry, HardState, LogPosition};
 
-use super::chain::{Chain, Mode, open_decoder};
+use super::chain::{Chain, Mode, has_header, open_decoder, read_first_kind};
 use super::decoder::Decoder;
 use super::record::{FRAME_HEADER_BYTES, FrameHeader, Record};
 use super::recover::segment_metadata;
@@ -46,6 +46,8 @@ impl<F: File> Verifier<F> {
             match self.decoder.next().await {
                 Ok(Some(record)) => bytes += record.data.len(),
                 Err(error) if !error.is_repairable() => return Err(error),
+                // The decoder may have reached the watermark without a record, in an empty last segment.
+                _ if self.watermark.check_end(self.decoder.path(), self.decoder.offset()).is_ok() => break,
                 Ok(None) | Err(_) => return Err(lost),
             }
         }
@@ -89,7 +91,16 @@ pub async fn read_intact(
         return Ok(replay.salvage(owner));
     };
     let mut decoder = open_decoder(disk, dir, &names[first..]).await?;
-    if let Err(WalError::Fault(fault)) = replay.run(&mut decoder).await {
+    let is_headerless = SegmentName::of_path(decoder.path()) < Some(names[first]);
+    let mut result = replay.run(&mut decoder).await;
+    // Damage in the predecessors must not hide the segment that is needed.
+    let is_unreached = (SegmentName::of_path(decoder.path()), decoder.offset()) <= (Some(names[first]), 0);
+    if is_headerless && is_unreached && matches!(result, Err(WalError::Corrupt(_))) {
+        decoder = Decoder::new(Chain::open_only(disk, dir, &names[first..], Mode::Read).await?.sources);
+        replay = Replay::new(applied, resident_bytes_max);
+        result = replay.run(&mut decoder).await;
+    }
+    if let Err(WalError::Fault(fault)) = result {
         return Err(fault);
     }
     let before = replay.salvage(owner);
@@ -185,12 +196,15 @@ async fn is_intact(disk: &impl Disk, dir: &Path, name: SegmentName) -> bool {
     disk.stat(decoder.path()).await.is_ok_and(|stat| stat.size_bytes == decoder.offset())
 }
 
-/// Sets aside the segments up to `damaged`, unless a replay from `start` reads them. etcd and the tools read every
-/// segment, and accept no gap between two.
+/// Sets aside the segments up to `damaged` and those that depend on it, unless a replay from `start` reads them. etcd
+/// and the tools read every segment, and accept no gap between two.
 pub async fn set_aside_up_to(disk: &impl Disk, dir: &Path, damaged: SegmentName, start: Index) -> Result<(), Fault> {
     let names = list_segments(disk, dir).await?;
     let needed = names.iter().rposition(|name| name.index <= start).unwrap_or(0);
-    for name in names[..needed].iter().filter(|name| name.seq <= damaged.seq) {
+    for name in &names[..needed] {
+        if damaged.seq < name.seq && has_header(disk, dir, *name).await {
+            break;
+        }
         set_aside(disk, &dir.join(name.to_string())).await?;
         disk.sync_dir(dir).await.map_err(Fault::disk("sync", dir))?;
     }
@@ -206,6 +220,13 @@ async fn set_aside(disk: &impl Disk, path: &Path) -> Result<(), Fault> {
 
 /// Whether only zeros follow the record at which `error` occurred, as in a WAL that merely ends early.
 pub(crate) async fn is_at_end(disk: &impl Disk, error: &DecodeError) -> bool {
+    let dir = super::parent(&error.file);
+    let Ok(names) = list_segments(disk, dir).await else { return false };
+    for later in names.into_iter().filter(|name| SegmentName::of_path(&error.file) < Some(*name)) {
+        if !matches!(read_first_kind(disk, dir, later).await, Ok(None)) {
+            return false;
+        }
+    }
     let check = async {
         let segment = disk.open(&error.file, Access::Read).await?;
         let mut header = [0; 8];

@@ -37,7 +37,7 @@ mod space;
 mod watermark;
 mod writer;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -45,6 +45,7 @@ use std::sync::Arc;
 use detcd_core::ids::Index;
 use detcd_core::raft::{HardState, LogPosition, Sync, Write};
 
+pub use chain::has_header;
 pub(crate) use damaged::is_at_end;
 pub use damaged::{Keep, Verifier, read_intact, read_owner, replace, set_aside_up_to, verify_synced};
 pub use entry::{Metadata, SnapshotRecord};
@@ -100,8 +101,6 @@ pub struct Wal<D: Disk> {
     metadata: Metadata,
     /// The locked segments that are still needed, oldest first. The last one is active.
     segments: VecDeque<Segment<D::File>>,
-    /// Segments that can be decoded only after their predecessor.
-    headerless: BTreeSet<SegmentName>,
     allocation: Allocation<D::File>,
     end: AppendPosition,
     /// The newest hard state, repeated at the start of the next segment.
@@ -185,7 +184,6 @@ impl<D: Disk> Wal<D> {
             options,
             metadata,
             segments,
-            headerless: BTreeSet::new(),
             allocation,
             end,
             state,
@@ -416,11 +414,10 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Unlocks the segments that a replay from `index` does not read.
+    /// Unlocks the segments that cannot contain an entry at or after `index`.
     fn release_to(&mut self, index: Index) {
         let first_at_or_after = self.segments.iter().position(|segment| segment.name.index >= index);
-        let mut earlier = self.segments.range(..first_at_or_after.unwrap_or(self.segments.len()));
-        let obsolete = earlier.rposition(|segment| !self.headerless.contains(&segment.name)).unwrap_or(0);
+        let obsolete = first_at_or_after.unwrap_or(self.segments.len()).saturating_sub(1);
         self.segments.drain(..obsolete);
         assert!(!self.segments.is_empty());
     }

@@ -273,7 +273,6 @@ impl<D: Disk> Wal<D> {
         replay.run(&mut decoder).await?;
         let (offset, crc) = (decoder.offset(), decoder.crc());
         let newest = replay.newest_snapshot();
-        let headerless = segments.iter().map(|segment| segment.name).filter(|name| !replay.has_header(*name)).collect();
         let (recovered, last) = replay.finish(&options.dir)?;
 
         let end = AppendPosition { offset, crc, pending: Vec::new(), needs_sync: false };
@@ -281,7 +280,6 @@ impl<D: Disk> Wal<D> {
         wal.state = recovered.hard_state;
         wal.last_index = last;
         wal.snapshot_index = newest.map_or(start.index, |newest| newest.index.max(start.index));
-        wal.headerless = headerless;
         Ok((wal, recovered, newest))
     }
 
@@ -290,8 +288,6 @@ impl<D: Disk> Wal<D> {
         if self.end.offset <= CRC_FRAME_BYTES {
             tracing::warn!(path = %self.tail().path.display(), "the last WAL segment is empty; restoring its header");
             self.end.pending = self.encode_segment_header();
-            let name = self.tail().name;
-            self.headerless.remove(&name);
         }
     }
 

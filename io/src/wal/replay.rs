@@ -1,6 +1,5 @@
 //! Turns WAL records into Raft state. The last hard state wins, and an entry replaces all entries from its index on.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use detcd_core::ids::{Index, Term};
@@ -11,7 +10,6 @@ use super::entry::{self, Metadata};
 use super::error::{DecodeErrorKind, WalError};
 use super::record::{Kind, Record};
 use super::replayed::ReplayedEntries;
-use super::segment::SegmentName;
 use crate::disk::File;
 
 /// The state recovered from a WAL.
@@ -56,8 +54,6 @@ pub(super) struct Replay {
     start: LogPosition,
     is_start_found: bool,
     metadata: Option<Metadata>,
-    /// The segments in which the metadata was found.
-    with_header: BTreeSet<SegmentName>,
     hard_state: HardState,
     entries: ReplayedEntries,
     snapshots: Vec<LogPosition>,
@@ -73,7 +69,6 @@ impl Replay {
             start,
             is_start_found: false,
             metadata: None,
-            with_header: BTreeSet::new(),
             hard_state,
             entries: ReplayedEntries::new(start.index, resident_bytes_max),
             snapshots: Vec::new(),
@@ -102,7 +97,6 @@ impl Replay {
                     return Err(decoder.error_at_last_record(DecodeErrorKind::MetadataConflict));
                 }
                 self.metadata = Some(metadata);
-                self.with_header.extend(SegmentName::of_path(decoder.path()));
             }
             Kind::Entry => {
                 let entry = or_malformed(decoder, entry::decode_entry(record.data))?;
@@ -146,10 +140,6 @@ impl Replay {
             return Ok(());
         }
         self.entries.put(entry)
-    }
-
-    pub(super) fn has_header(&self, segment: SegmentName) -> bool {
-        self.with_header.contains(&segment)
     }
 
     /// The newest snapshot record read so far whose entry is known to be committed.

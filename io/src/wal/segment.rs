@@ -246,9 +246,15 @@ pub async fn purge_one<D: Disk>(
     snapshot_index: Index,
 ) -> Result<Option<D::File>, Fault> {
     let names = list_segments(disk, dir).await?;
-    let is_obsolete = names.get(1).is_some_and(|next| next.index < snapshot_index);
-    if names.len() <= keep_max || !is_obsolete {
-        return Ok(None);
+    // A segment without a header needs its predecessor, so they are purged together or not at all.
+    for kept in 1.. {
+        let is_obsolete = names.get(kept).is_some_and(|next| next.index < snapshot_index);
+        if !is_obsolete || names.len() - kept < keep_max {
+            return Ok(None);
+        }
+        if super::has_header(disk, dir, names[kept]).await {
+            break;
+        }
     }
     let path = dir.join(names[0].to_string());
     let file = disk.open(&path, Access::Write).await.map_err(Fault::disk("open", &path))?;

@@ -67,11 +67,11 @@ fn snapshot_in_a_headerless_segment_is_replayed() {
     let (dir, start) = (options(SEGMENT).dir, snapshot_at(3).position);
     for (has_crc_record, hint) in [(false, start), (false, LogPosition::ZERO), (true, start)] {
         let (disk, _) = headerless_wal(has_crc_record);
-        let Opened { wal, recovered, snapshot } =
+        let Opened { mut wal, recovered, snapshot } =
             ready(Wal::open_newest(disk.clone(), options(SEGMENT), hint, None)).unwrap();
         assert_eq!((snapshot, recovered.metadata, recovered.hard_state), (start, METADATA, state(3, 3)));
         assert_eq!(recovered.entries, [entry(4, "d")]);
-        ready(wal.close()).unwrap();
+        ready(wal.start_watermark(Index::ZERO)).unwrap();
         ready(verify_synced(&disk, &dir, start.index)).unwrap();
         assert_eq!(ready(read(&disk, &dir, start)).unwrap(), recovered);
         assert_eq!(ready(read_intact(&disk, &dir, METADATA, start, u64::MAX)).unwrap(), recovered);
@@ -108,4 +108,49 @@ fn headerless_segment_is_not_repaired_for_damage_in_its_predecessor() {
     let result = ready(repair(&disk, &options(SEGMENT).dir));
     assert!(matches!(&result, Err(WalError::Corrupt(error)) if error.file == first), "{result:?}");
     assert_eq!(disk.bytes(&last), intact);
+}
+
+#[test]
+fn headerless_segment_is_never_left_as_the_oldest() {
+    let (disk, _) = headerless_wal(false);
+    let (mut wal, _) = ready(Wal::open(disk.clone(), options(SEGMENT), LogPosition::ZERO)).unwrap();
+    ready(wal.cut_early()).unwrap();
+    wal.append(&write(vec![entry(5, "e"), entry(6, "f")], Some(state(3, 6))));
+    ready(wal.save_snapshot(&snapshot_at(6))).unwrap();
+    assert_eq!(ready(purge(&disk, wal.dir(), 2, Index(6))).unwrap(), 0);
+    ready(set_aside_up_to(&disk, wal.dir(), SegmentName::parse(FIRST_SEGMENT).unwrap(), Index(6))).unwrap();
+    assert_eq!(ready(snapshot_records(&disk, wal.dir())).unwrap(), [snapshot_at(6)]);
+}
+
+#[test]
+fn headerless_segment_is_salvaged_without_its_damaged_predecessors() {
+    for (has_crc_record, size) in [(false, 44), (true, 44), (false, 0), (true, 0)] {
+        let (disk, _) = headerless_wal(has_crc_record);
+        let (mut wal, _) = ready(Wal::open(disk.clone(), options(SEGMENT), LogPosition::ZERO)).unwrap();
+        ready(wal.start_watermark(Index::ZERO)).unwrap();
+        let damaged = &wal.segments[1].path;
+        disk.put(damaged, disk.bytes(damaged).unwrap()[..size].to_vec());
+        let intact = ready(read_intact(&disk, wal.dir(), METADATA, snapshot_at(3).position, u64::MAX)).unwrap();
+        assert_eq!(intact.entries, [entry(4, "d")]);
+    }
+}
+
+#[test]
+fn truncated_segment_is_not_the_end_if_a_later_one_has_records() {
+    let (disk, last) = headerless_wal(false);
+    for (file, is_end) in [(last, true), (wal_path(FIRST_SEGMENT), false)] {
+        disk.put(&file, disk.bytes(&file).unwrap()[..44].to_vec());
+        let result = reopen(&disk, SEGMENT, LogPosition::ZERO);
+        let Err(WalError::Corrupt(error)) = result else { panic!("{result:?}") };
+        assert_eq!(ready(is_at_end(&disk, &error)), is_end, "{error}");
+    }
+}
+
+#[test]
+fn empty_last_segment_passes_verification_before_its_header_is_written() {
+    let disk = wal_with_one_entry();
+    add_segment(&disk, 2, |_, _| {});
+    let (mut wal, _) = ready(Wal::open(disk.clone(), options(SEGMENT), LogPosition::ZERO)).unwrap();
+    ready(wal.start_watermark(Index::ZERO)).unwrap();
+    ready(verify_synced(&disk, wal.dir(), Index::ZERO)).unwrap();
 }
