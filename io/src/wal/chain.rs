@@ -78,12 +78,8 @@ pub(super) async fn open_decoder<D: Disk>(
 
 /// Whether a segment is known to start with a header. If it cannot be read, it may depend on its predecessor.
 pub async fn has_header(disk: &impl Disk, dir: &Path, name: SegmentName) -> bool {
-    matches!(read_first_kind(disk, dir, name).await, Ok(Some(Kind::Metadata)))
-}
-
-/// The type of a segment's first record other than a checksum.
-pub(super) async fn read_first_kind(disk: &impl Disk, dir: &Path, name: SegmentName) -> Result<Option<Kind>, Fault> {
-    Chain::open_only(disk, dir, &[name], Mode::Read).await?.sources[0].first_kind().await
+    let Ok(mut chain) = Chain::open_only(disk, dir, &[name], Mode::Read).await else { return false };
+    matches!(chain.sources[0].first_kind().await, Ok(Some(Kind::Metadata)))
 }
 
 async fn open_segment<D: Disk>(disk: &D, dir: &Path, name: SegmentName, mode: Mode) -> Result<Segment<D::File>, Fault> {

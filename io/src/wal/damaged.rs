@@ -6,7 +6,7 @@ use bytes::Bytes;
 use detcd_core::ids::Index;
 use detcd_core::raft::{Entry, HardState, LogPosition};
 
-use super::chain::{Chain, Mode, has_header, open_decoder, read_first_kind};
+use super::chain::{Chain, Mode, has_header, open_decoder};
 use super::decoder::Decoder;
 use super::record::{FRAME_HEADER_BYTES, FrameHeader, Record};
 use super::recover::segment_metadata;
@@ -108,9 +108,13 @@ pub async fn read_intact(
     let Some(watermark) = Watermark::read(disk, dir).await?.filter(is_short) else { return Ok(before) };
 
     let segment = read_all(disk, decoder.path(), u64::MAX).await.map_err(Fault::disk("read", decoder.path()))?;
-    let Some((offset, crc)) = find_chain(&segment.into(), decoder.offset() as usize) else { return Ok(before) };
     let damaged = names.partition_point(|name| Some(*name) < SegmentName::of_path(decoder.path()));
-    let chain = Chain::open_only(disk, dir, &names[damaged..], Mode::Read).await?;
+    let (rest, offset, crc) = match find_chain(&segment.into(), decoder.offset() as usize) {
+        Some((offset, crc)) => (&names[damaged..], offset, crc),
+        None if damaged + 1 < names.len() => (&names[damaged + 1..], 0, 0),
+        None => return Ok(before),
+    };
+    let chain = Chain::open_only(disk, dir, rest, Mode::Read).await?;
     let mut decoder = Decoder::new(chain.sources).starting_at(offset as u64, crc);
     let mut replay = Replay::new(applied, resident_bytes_max);
     replay.assume_start();
@@ -222,12 +226,12 @@ async fn set_aside(disk: &impl Disk, path: &Path) -> Result<(), Fault> {
 pub(crate) async fn is_at_end(disk: &impl Disk, error: &DecodeError) -> bool {
     let dir = super::parent(&error.file);
     let Ok(names) = list_segments(disk, dir).await else { return false };
-    for later in names.into_iter().filter(|name| SegmentName::of_path(&error.file) < Some(*name)) {
-        if !matches!(read_first_kind(disk, dir, later).await, Ok(None)) {
-            return false;
-        }
-    }
     let check = async {
+        for later in names.into_iter().filter(|name| SegmentName::of_path(&error.file) < Some(*name)) {
+            if !is_zero_from(&disk.open(&dir.join(later.to_string()), Access::Read).await?, 0).await? {
+                return Ok(false);
+            }
+        }
         let segment = disk.open(&error.file, Access::Read).await?;
         let mut header = [0; 8];
         segment.read_at(&mut header, error.offset).await?;

@@ -251,6 +251,8 @@ impl<F: File> Decoder<F> {
 
     /// Builds an error located at the frame after the last valid one.
     fn error_at_next_frame(&self, kind: DecodeErrorKind) -> DecodeError {
+        // Readers end without an error at a torn write, so they would miss the later segments.
+        let kind = if kind.is_repairable() && self.sources.len() > 1 { DecodeErrorKind::Truncated } else { kind };
         DecodeError { kind, file: self.path().to_owned(), offset: self.offset }
     }
 

@@ -24,6 +24,9 @@ pub enum DecodeErrorKind {
     /// An invalid record in the last segment has an all-zero sector, so it was never written completely.
     #[error("unexpected EOF: a sector of the record was never written")]
     TornWrite,
+    /// A segment other than the last ends inside a frame. It was synced before the next one was created.
+    #[error("unexpected EOF: the segment is truncated, but is not the last one")]
+    Truncated,
     /// The record exceeds the maximum record size.
     #[error("a record of {record_bytes} bytes exceeds the maximum record size")]
     Oversize {

@@ -12,6 +12,7 @@ use crate::disk::{Access, MemoryDisk};
 
 mod headerless;
 mod received;
+mod truncated;
 
 const METADATA: Metadata = Metadata { member: MemberId(7), cluster: 300 };
 
@@ -417,6 +418,8 @@ fn repair_does_not_truncate_corrupt_records() {
     corrupted[16 + 8 + 10] ^= 1;
     disk.put(&last, corrupted.clone());
     let error = ready(Wal::open_repairing(disk.clone(), options(512), LogPosition::ZERO, None)).err().unwrap();
+    assert!(matches!(&error, WalError::Corrupt(DecodeError { file, .. }) if *file == second), "{error}");
+    let error = ready(repair(&disk, &options(512).dir)).unwrap_err();
     assert!(matches!(&error, WalError::Corrupt(DecodeError { file, .. }) if *file == last), "{error}");
     assert!(!error.is_repairable());
     assert_eq!(disk.bytes(&last), Some(corrupted));

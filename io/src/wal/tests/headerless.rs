@@ -136,17 +136,6 @@ fn headerless_segment_is_salvaged_without_its_damaged_predecessors() {
 }
 
 #[test]
-fn truncated_segment_is_not_the_end_if_a_later_one_has_records() {
-    let (disk, last) = headerless_wal(false);
-    for (file, is_end) in [(last, true), (wal_path(FIRST_SEGMENT), false)] {
-        disk.put(&file, disk.bytes(&file).unwrap()[..44].to_vec());
-        let result = reopen(&disk, SEGMENT, LogPosition::ZERO);
-        let Err(WalError::Corrupt(error)) = result else { panic!("{result:?}") };
-        assert_eq!(ready(is_at_end(&disk, &error)), is_end, "{error}");
-    }
-}
-
-#[test]
 fn empty_last_segment_passes_verification_before_its_header_is_written() {
     let disk = wal_with_one_entry();
     add_segment(&disk, 2, |_, _| {});
