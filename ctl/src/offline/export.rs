@@ -64,6 +64,7 @@ pub async fn export(paths: &MemberPaths, output: &Path) -> Result<ExportSummary,
     match write(&disk, paths, &backend, &staged).await {
         Ok((digest, wal_files, snap_files)) => {
             rename_durably(&disk, &staged, &output.join("member")).await?;
+            warn_about_wal(&disk, &paths.wal_dir).await;
             Ok(ExportSummary { digest, applied, wal_files, snap_files })
         }
         Err(error) => {
@@ -92,7 +93,35 @@ pub async fn export_in_place(paths: &MemberPaths) -> Result<Digest, ToolError> {
         let result = std::fs::File::open(&path).and_then(|file| inherit_owner(&file, &owner));
         result.map_err(Fault::disk("set the owner of", &path))?;
     }
+    warn_about_wal(&disk, &paths.wal_dir).await;
     Ok(digest)
+}
+
+async fn warn_about_wal(disk: &RealDisk, dir: &Path) {
+    let cause = match find_headerless(disk, dir).await {
+        Ok(None) => return,
+        Ok(Some(name)) => format!("segment {name} has no header"),
+        Err(error) => error.to_string(),
+    };
+    text::eprint_line(format!(
+        "Warning: etcd may fail to start or restart on this WAL: {cause}; add etcd as a new member, or restore a \
+         snapshot with etcdutl"
+    ));
+}
+
+/// A segment without a header at which etcd's replay starts, now or after its next snapshot. Like etcd, this reads all
+/// segments.
+async fn find_headerless(disk: &RealDisk, dir: &Path) -> Result<Option<wal::SegmentName>, wal::WalError> {
+    let base = wal::snapshot_records(disk, dir).await?.last().map(|record| record.position.index);
+    for name in wal::list_segments(disk, dir).await?.into_iter().rev() {
+        if !wal::has_header(disk, dir, name).await {
+            return Ok(Some(name));
+        }
+        if Some(name.index) <= base {
+            break;
+        }
+    }
+    Ok(None)
 }
 
 /// Warns if etcd would raise the NOSPACE alarm on the export in `data_dir`.

@@ -164,6 +164,39 @@ fn compressed_values_are_verified_salvaged_and_exported_with_a_quota_warning() {
 }
 
 #[test]
+fn headerless_wal_segment_starts_and_is_exported_with_a_warning() {
+    let mut member = Member::new();
+    member.run("detcdctl put k v");
+    member.stop();
+    // Splits the segment after its second record, the metadata.
+    member.run(
+        "cd d/member/wal; first=$(echo *.wal); end=$((24 + ($(od -An -j16 -N1 -tu1 $first) + 7) / 8 * 8))
+         tail -c +$((end + 1)) $first > 0000000000000001-0000000000000000.wal; truncate -s $end $first",
+    );
+    for target in ["--output-dir e", "--in-place"] {
+        let output = member.run(&format!("detcdutl export --data-dir d {target} 2>&1"));
+        assert!(output.contains("0000000000000001-0000000000000000.wal has no header"), "{output}");
+    }
+    member.start("--data-dir e");
+    assert_eq!(member.run("detcdctl get k --print-value-only").trim(), "v");
+}
+
+#[test]
+fn export_warns_about_an_empty_last_segment_and_refuses_a_truncated_earlier_one() {
+    let mut member = Member::new();
+    member.stop();
+    let export = "detcdutl export --data-dir d --in-place 2>&1";
+    assert!(!member.run(export).contains("Warning"));
+    member.run("touch d/member/wal/0000000000000001-0000000000000099.wal");
+    assert!(member.run(export).contains("99.wal has no header"));
+    member.run("truncate -s 100 d/member/wal/*00.wal; rm -f d/member/wal/watermark.tmp d/member/snap/db");
+    for command in ["verify d", "export --data-dir d --output-dir e", "export --data-dir d --in-place"] {
+        let output = member.run(&format!("! detcdutl {command} 2>&1"));
+        assert!(output.contains("the segment is truncated"), "{command}: {output}");
+    }
+}
+
+#[test]
 fn export_at_shutdown_warns_if_it_exceeds_the_quota() {
     let mut member = Member::stopped();
     member.start("--data-dir d --quota-backend-bytes 2000000");
