@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use detcd_io::entropy::Entropy;
 use detcd_io::wal::{WATERMARK_FILE, Watermark};
@@ -11,6 +12,7 @@ use nix::sys::signal::Signal;
 
 use crate::cluster::{Cluster, Node};
 
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// The store lags, so that only the WAL has the newest writes.
 const LAZY_STORE: [&str; 1] = ["--backend-batch-interval=1h"];
 
@@ -20,9 +22,22 @@ fn wal_files(node: &Node, suffix: &str) -> Vec<PathBuf> {
     paths.collect::<std::collections::BTreeSet<_>>().into_iter().collect()
 }
 
+fn wait_for<T>(what: &str, probe: impl Fn() -> Option<T>) -> T {
+    let started = Instant::now();
+    loop {
+        if let Some(found) = probe() {
+            return found;
+        }
+        assert!(started.elapsed() < TIMEOUT, "timed out waiting for {what}");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
 /// The last segment, and its synced bytes.
 fn tail(node: &Node) -> (File, Vec<u8>) {
-    let watermark = Watermark::decode(&fs::read(&wal_files(node, WATERMARK_FILE)[0]).unwrap()).unwrap();
+    // A read that races with the member's write may be torn.
+    let path = wal_files(node, WATERMARK_FILE).remove(0);
+    let watermark = wait_for("a valid watermark", || Watermark::decode(&fs::read(&path).unwrap()));
     let file = File::options().read(true).write(true).open(wal_files(node, ".wal").pop().unwrap()).unwrap();
     let mut bytes = vec![0; watermark.offset as usize];
     file.read_exact_at(&mut bytes, 0).unwrap();
@@ -51,9 +66,15 @@ fn replace_watermark_with_copy(node: &Node) {
     fs::rename(watermark.with_extension("copy"), watermark).unwrap();
 }
 
+/// Returns the offset of `key` in the last segment. A member responds once a quorum has synced, which need not include
+/// itself.
+fn wait_until_synced(node: &Node, key: &str) -> usize {
+    wait_for(key, || tail(node).1.windows(key.len()).position(|window| window == key.as_bytes()))
+}
+
 fn flip_bit_of(node: &Node, key: &str) {
+    let offset = wait_until_synced(node, key);
     let (file, bytes) = tail(node);
-    let offset = bytes.windows(key.len()).position(|window| window == key.as_bytes()).unwrap();
     file.write_all_at(&[bytes[offset] ^ 1], offset as u64).unwrap();
 }
 
@@ -120,6 +141,7 @@ async fn damaged_survivor_starts_with_the_intact_entries_only_when_forced() {
     for members in [1, 3] {
         let mut cluster = Cluster::start_with_flags(members, &LAZY_STORE).await;
         put_zeros(&cluster.nodes[0], &["key-1", "key-2", "key-3", "key-4"]).await;
+        wait_until_synced(&cluster.nodes[0], "key-4");
         cluster.nodes.iter_mut().for_each(Node::kill);
         let node = &mut cluster.nodes[0];
         flip_bit_of(node, "key-3");
