@@ -34,6 +34,23 @@ fn backup_plus_wal_restores_a_compacted_revision() {
 }
 
 #[test]
+fn advice_for_a_damaged_wal_restores_a_revision_before_the_damage() {
+    let mut member = Member::new();
+    member.run("detcdctl snapshot save b; detcdctl put k intact; detcdctl put k damaged");
+    for damage in ["truncate -s $(grep -abo damaged w/*00.wal | cut -d: -f1)", "LC_ALL=C sed -i s/damaged/Damaged/"] {
+        member.kill();
+        member.run("rm -rf r w; cp -r d/member/wal w; touch w/0000000000000001-0000000000000099.wal");
+        member.run(&format!("{damage} w/*00.wal"));
+        let restore = "detcdutl snapshot restore b --data-dir r --from-wal-dir w --to-revision 2";
+        let error = member.run(&format!("! {restore} 2>&1"));
+        let bytes = error.split_once("truncate that segment to ").expect(&error).1.split(' ').next().unwrap();
+        member.run(&format!("truncate -s {bytes} w/*00.wal; rm w/*99.wal; {restore}"));
+        member.start("--data-dir r");
+        assert_eq!(member.run("detcdctl get k --print-value-only").trim(), "intact");
+    }
+}
+
+#[test]
 fn history_shows_revoked_lease_and_restore_recreates_it() {
     let mut member = Member::new();
     let lease = member.run("detcdctl lease grant 900").split(' ').nth(1).unwrap().to_owned();

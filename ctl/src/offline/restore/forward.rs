@@ -8,7 +8,7 @@ use detcd_core::raft::LogPosition;
 use detcd_io::disk::RealDisk;
 use detcd_io::store::Store;
 use detcd_io::store::lmdb::Lmdb;
-use detcd_io::wal::{self, Recovered};
+use detcd_io::wal::{self, Recovered, WalError};
 use detcd_io::workers::replay::replay;
 
 use crate::offline::source::Source;
@@ -24,7 +24,7 @@ pub(super) fn roll_forward(
 ) -> Result<Source, ToolError> {
     let store = load_store(lmdb_copy::copy(backup, scratch)?)?;
     if store.current() < revision {
-        let recovered = read_wal_after(&store, wal_dir)?;
+        let recovered = read_wal_after(&store, wal_dir).map_err(|error| explain_corruption(error, wal_dir))?;
         let mut reader = wal::EntryReader::new(RealDisk::default(), wal_dir);
         while store.current() < revision {
             let entries = block_on(reader.batch_after(&recovered, store.applied().index))?;
@@ -40,6 +40,17 @@ pub(super) fn roll_forward(
         }
     }
     Ok(Source::from_store(&backup.path, store.backend().clone()))
+}
+
+/// Records after the damage may replace entries before it, so only the operator may decide to ignore them.
+fn explain_corruption(error: ToolError, wal_dir: &Path) -> ToolError {
+    let ToolError::Wal(WalError::Corrupt(damage)) = error else { return error };
+    let cause = format!(
+        "{damage}; use another member's WAL. To restore a point before the damage, copy the WAL, truncate that segment \
+         to {} bytes, remove the later ones, and pass the copy as --from-wal-dir",
+        damage.offset
+    );
+    refused(wal_dir, cause)
 }
 
 pub(in crate::offline) fn read_wal_after(store: &Store<Lmdb>, wal_dir: &Path) -> Result<Recovered, ToolError> {
