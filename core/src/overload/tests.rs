@@ -1,6 +1,6 @@
 //! Runs the write queue against a model of a disk with group commit. Times are milliseconds.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 use core::net::SocketAddr;
 use core::time::Duration;
@@ -463,4 +463,55 @@ fn turns_are_short_for_a_second_after_a_late_one() {
         [(0, true), (5, false), (500, true), (600, true), (601, false), (1_500, true), (1_501, false), (1_700, true)];
     let are_short = turns.map(|(now, has_input)| backlog.on_turn_ended(has_input, || ms(now)));
     assert_eq!(are_short, [false, false, false, true, true, true, true, false]);
+}
+
+/// Floods a member with writes that take `apply` each and time out after 1 s, beside a patient client that waits for
+/// each of its writes. Returns the most entries that waited for apply.
+fn peak_apply_backlog(apply: u64, arrivals: impl Fn(u64) -> u64) -> usize {
+    let (mut queue, mut log, mut open) = (WriteQueue::default(), VecDeque::new(), BTreeMap::new());
+    let (mut number, mut idle_at, mut peak, mut light) = (0, 0, 0, 0);
+    for now in 0..2 * END {
+        let heavy = (0..arrivals(now)).map(|index| (((now + index) % 6) as u16, 1_000));
+        let mut verdicts = Vec::new();
+        for (client, timeout) in heavy.chain((!open.contains_key(&light)).then_some((LIGHT, 25_000))) {
+            number += 1;
+            light = if client == LIGHT { number } else { light };
+            let write = Write { id: id(client, number), bytes: 500, arrived: ms(now), timeout: ms(timeout) };
+            open.insert(number, write);
+            match queue.admit(write, false) {
+                Some(verdict) => verdicts.push((number, verdict)),
+                None => queue.wait(write, number),
+            }
+        }
+        // The patient client's write may be older than the one that times out next.
+        while let Some(write) = open.values().take(2).find(|write| write.arrived + write.timeout <= ms(now)).copied() {
+            open.remove(&write.id.number);
+            queue.cancel(write.id);
+        }
+        match log.front() {
+            Some(&(number, slot)) if number == light || idle_at + apply <= now => {
+                open.remove(&number).inspect(|_| queue.on_applied(ms(now), slot));
+                log.pop_front();
+                idle_at = now;
+            }
+            Some(_) => {}
+            None => idle_at = now,
+        }
+        for (number, verdict) in verdicts.into_iter().chain(core::iter::from_fn(|| queue.poll(ms(now)))) {
+            match verdict {
+                Verdict::Propose(slot) => log.push_back((number, slot)),
+                Verdict::Reject => drop(open.remove(&number)),
+            }
+        }
+        peak = peak.max(log.len());
+    }
+    peak
+}
+
+#[test]
+fn flood_of_slow_writes_does_not_bypass_the_window_after_a_pause() {
+    for (length, period) in [(100, 1_000), (300, 1_400), (3_000, 4_100)] {
+        let peak = peak_apply_backlog(130, |now| u64::from(20 < now && now % period < length));
+        assert!(peak < 100, "{length} of every {period} ms: {peak} entries");
+    }
 }

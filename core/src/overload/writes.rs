@@ -44,6 +44,8 @@ struct History {
     /// Per connection, because one client's short deadlines are no reason to reject another's requests sooner.
     sheds_until: Duration,
     heavy_until: Duration,
+    /// The value of `heavy_until` when a write last failed before it was proposed.
+    floods_until: Duration,
 }
 
 /// `T` wakes a write.
@@ -85,7 +87,7 @@ impl<T> WriteQueue<T> {
     pub fn admit(&mut self, write: Write, is_memory_low: bool) -> Option<Verdict> {
         let now = write.arrived;
         let window = &self.window;
-        if self.waiting() == 0 && (window.has_capacity() || window.is_on_time(now) || window.needs_early_probe()) {
+        if self.waiting() == 0 && (window.has_capacity() || self.allows_burst(write) || window.needs_early_probe()) {
             return Some(self.propose(now, write));
         }
         self.window.on_blocked(now);
@@ -97,6 +99,12 @@ impl<T> WriteQueue<T> {
         // Light clients would otherwise wait for memory, before they reach this queue.
         let is_heavy = flow.is_heavy && self.queue.has_large_share(flow);
         (is_memory_low && is_heavy || self.sheds(now, write.id.connection, write.timeout)).then_some(Verdict::Reject)
+    }
+
+    /// Writes that are slow to apply inflate the base latency, so the window can look on time for seconds. A flood must
+    /// not pass it then, just because its waiting writes have all timed out or been rejected.
+    fn allows_burst(&self, write: Write) -> bool {
+        self.window.is_on_time(write.arrived) && self.history(write.id.connection).floods_until <= write.arrived
     }
 
     /// Even the first in the queue waits for a round trip, which can take most of its timeout on a starved CPU.
@@ -162,12 +170,12 @@ impl<T> WriteQueue<T> {
             return;
         }
         let history = self.histories.entry(connection).or_default();
-        if sheds {
-            history.sheds_until = now + SHEDDING_HOLD;
-        }
         if is_heavy {
             self.heavy_until = now + HEAVY_HOLD;
             history.heavy_until = self.heavy_until;
+        }
+        if sheds {
+            (history.sheds_until, history.floods_until) = (now + SHEDDING_HOLD, history.heavy_until);
         }
     }
 
@@ -177,7 +185,11 @@ impl<T> WriteQueue<T> {
 
     /// The caller has left, before or after its write was proposed.
     pub fn cancel(&mut self, id: RequestId) {
-        self.queue.remove(id);
+        if self.queue.remove(id).is_some()
+            && let Some(history) = self.histories.get_mut(&id.connection)
+        {
+            history.floods_until = history.heavy_until;
+        }
         if self.newest == Some(id) {
             self.window.on_abandoned();
         }
