@@ -20,6 +20,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECTIONS: usize = 16;
 const REQUESTS_PER_CONNECTION: usize = 100;
 const DEADLINE: Duration = Duration::from_secs(1);
+/// What arrives within three syncs is proposed whole. With a busy disk and CPU, it must still apply in time.
+const RAMP_UP: Duration = Duration::from_secs(10);
 
 /// Serializes the tests, because a small machine cannot serve two floods at once.
 static FLOOD_LOCK: Mutex<()> = Mutex::const_new(());
@@ -28,8 +30,13 @@ fn put(key: String) -> pb::PutRequest {
     pb::PutRequest { key: key.into(), ..Default::default() }
 }
 
+async fn ramp_up(number: usize, total: usize, requests: impl Future<Output = ()>) {
+    tokio::time::sleep(RAMP_UP * number as u32 / total as u32).await;
+    requests.await;
+}
+
 /// Repeatedly sends a transaction that is slower to apply than to send, and counts the `too many requests` errors.
-async fn flood(mut client: KvClient<Channel>, deadline: Option<Duration>, rejections: Arc<AtomicU64>) {
+async fn flood(mut client: KvClient<Channel>, compares: usize, deadline: Option<Duration>, rejections: Arc<AtomicU64>) {
     let range_compare = pb::Compare {
         key: "key".into(),
         range_end: "kez".into(),
@@ -37,7 +44,7 @@ async fn flood(mut client: KvClient<Channel>, deadline: Option<Duration>, reject
         ..Default::default()
     };
     let write = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put("flood".to_owned()))) };
-    let txn = pb::TxnRequest { compare: vec![range_compare; 32], success: vec![write], failure: Vec::new() };
+    let txn = pb::TxnRequest { compare: vec![range_compare; compares], success: vec![write], failure: Vec::new() };
     loop {
         let mut request = tonic::Request::new(txn.clone());
         deadline.into_iter().for_each(|deadline| request.set_timeout(deadline));
@@ -63,12 +70,8 @@ async fn flooding_clients_are_rejected_while_light_clients_are_served() {
         let url = format!("http://127.0.0.1:{}", node.test_dir.client_port);
         let client = flooders.spawn(KvClient::connect(url)).await.unwrap().unwrap();
         for number in 0..REQUESTS_PER_CONNECTION {
-            let requests = flood(client.clone(), Some(DEADLINE), Arc::clone(&rejections));
-            flooders.spawn(async move {
-                // A first burst would be proposed whole. On a slow machine, its apply outlasts the request timeout.
-                tokio::time::sleep(DEADLINE * number as u32 / REQUESTS_PER_CONNECTION as u32).await;
-                requests.await;
-            });
+            let requests = flood(client.clone(), 4, Some(DEADLINE), Arc::clone(&rejections));
+            flooders.spawn(ramp_up(number, REQUESTS_PER_CONNECTION, requests));
         }
     }
     let (started, mut served, mut failures) = (Instant::now(), 0, Vec::new());
@@ -81,7 +84,7 @@ async fn flooding_clients_are_rejected_while_light_clients_are_served() {
         let probe = node.test_dir.get(node.test_dir.client_port, "/readyz");
         failures.extend(Some(probe).filter(|probe| !probe.starts_with("HTTP/1.1 200")));
         failures.extend(puts.join_all().await.into_iter().filter_map(|put| Some(put.err()?.to_string())));
-        served += usize::from(before < rejections.load(Ordering::Relaxed));
+        served += usize::from(RAMP_UP < started.elapsed() && before < rejections.load(Ordering::Relaxed));
     }
     flooders.shutdown_background();
     assert_eq!(failures, Vec::<String>::new());
@@ -108,8 +111,9 @@ async fn rejects_revocations_during_flood(gate: &str) -> bool {
     let endpoint = Channel::from_shared(format!("http://127.0.0.1:{}", node.test_dir.client_port)).unwrap();
     let (mut flooders, mut pairs) = (JoinSet::new(), JoinSet::new());
     let channel = endpoint.connect().await.unwrap();
-    for _ in 0..CONNECTIONS * REQUESTS_PER_CONNECTION {
-        flooders.spawn(flood(KvClient::new(channel.clone()), None, Arc::default()));
+    let total = CONNECTIONS * REQUESTS_PER_CONNECTION;
+    for number in 0..total {
+        flooders.spawn(ramp_up(number, total, flood(KvClient::new(channel.clone()), 16, None, Arc::default())));
     }
     let (started, mut rejected_writes) = (Instant::now(), 0);
     while rejected_writes < REJECTED_WRITES {
