@@ -37,8 +37,8 @@ pub struct Opened<D: Disk> {
     pub snapshot: LogPosition,
 }
 
-/// A lower bound on the last index in a WAL. detcd, and any sole voter, syncs an entry before it applies it. A WAL that
-/// ends earlier is corrupt, even if its tail looks like a torn write, and is never truncated or zeroed.
+/// A lower bound on the last index in a WAL. detcd, and any sole voter, syncs an entry before its store commits it.
+/// A WAL that ends earlier is corrupt, even if its tail looks like a torn write, and is never truncated or zeroed.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct AppliedFloor {
     /// The bound applies only to a WAL that this member owns.

@@ -30,7 +30,7 @@ pub struct Watermark {
     /// The index of the last synced entry.
     pub last: Index,
     /// The store's applied index when this file was created. Up to there, etcd may have applied entries that it had not
-    /// synced. detcd never does.
+    /// synced. detcd does that only in memory.
     pub inherited: Index,
     /// The [`crate::disk::Stat::identity`] of this file.
     pub identity: u64,
