@@ -359,6 +359,17 @@ fn burst_passes_while_a_proposal_waits_for_three_slow_syncs() {
 }
 
 #[test]
+fn rejection_ends_the_bursts_of_a_heavy_connection_for_a_while() {
+    let passed = [(0, 2_000), (1, 2_000), (0, 60_000)].map(|(rejected, now)| {
+        let (mut queue, slot) = blocked_queue();
+        queue.on_applied(ms(200), slot);
+        assert!(sheds_unread(&mut queue, write(rejected, 1_900, 2_000)));
+        (now..now + 10).filter(|now| queue.admit(large_write(*now), false).is_some()).count()
+    });
+    assert_eq!(passed, [1, 10, 10]);
+}
+
+#[test]
 fn connections_that_fill_the_queue_do_not_pass_it_before_they_are_heavy() {
     let mut queue = WriteQueue::default();
     (0..20).for_each(|now| queue.wait(write(now as u16 % 4, now, 2_000), ()));
