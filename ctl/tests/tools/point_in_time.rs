@@ -51,6 +51,21 @@ fn advice_for_a_damaged_wal_restores_a_revision_before_the_damage() {
 }
 
 #[test]
+fn advice_for_a_damaged_wal_rolls_a_newer_backup_forward() {
+    let mut member = Member::stopped();
+    member.start("--data-dir d --snapshot-count 2");
+    member.run("detcdctl put k damaged; for i in $(seq 55); do yes | head -c 1400000 | detcdctl put large; done");
+    member.run("detcdctl snapshot save b; detcdctl put k intact");
+    member.kill();
+    member.run("cp -r d/member/wal w; LC_ALL=C sed -zi s/damaged/Damaged/ w/*00.wal");
+    let restore = "detcdutl snapshot restore b --data-dir r --from-wal-dir w --to-revision 58";
+    member.assert_fails(restore, 1, "remove it and the earlier ones");
+    member.run(&format!("rm w/*00.wal; {restore}"));
+    member.start("--data-dir r");
+    assert_eq!(member.run("detcdctl get k --print-value-only").trim(), "intact");
+}
+
+#[test]
 fn history_shows_revoked_lease_and_restore_recreates_it() {
     let mut member = Member::new();
     let lease = member.run("detcdctl lease grant 900").split(' ').nth(1).unwrap().to_owned();

@@ -46,8 +46,9 @@ pub(super) fn roll_forward(
 fn explain_corruption(error: ToolError, wal_dir: &Path) -> ToolError {
     let ToolError::Wal(WalError::Corrupt(damage)) = error else { return error };
     let cause = format!(
-        "{damage}; use another member's WAL. To restore a point before the damage, copy the WAL, truncate that segment \
-         to {} bytes, remove the later ones, and pass the copy as --from-wal-dir",
+        "{damage}; use another member's WAL. Otherwise, pass an edited copy as --from-wal-dir. For a point before \
+         the damage, truncate that segment to {} bytes and remove the later ones. If the backup is newer than that \
+         segment, remove it and the earlier ones",
         damage.offset
     );
     refused(wal_dir, cause)
