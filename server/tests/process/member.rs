@@ -101,6 +101,22 @@ impl TestDir {
         self.add_args(args);
     }
 
+    /// Blocks until `probe` returns a value. Panics with `message` and the log after a timeout.
+    pub(crate) fn wait_for<T>(&self, message: &str, mut probe: impl FnMut() -> Option<T>) -> T {
+        let started = Instant::now();
+        loop {
+            if let Some(found) = probe() {
+                return found;
+            }
+            assert!(started.elapsed() < TIMEOUT, "{message}\n{}", self.log());
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+
+    pub(crate) fn wait_until(&self, message: &str, mut condition: impl FnMut() -> bool) {
+        self.wait_for(message, || condition().then_some(()));
+    }
+
     /// Waits until the server log contains `text`.
     pub(crate) async fn wait_for_log(&self, text: &str) {
         let started = Instant::now();

@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
 
 use detcd_proto::etcdserverpb as pb;
 use detcd_services::flags::table::FLAGS;
@@ -24,15 +23,6 @@ fn config_file(test_dir: &TestDir, extra: &str) -> String {
 fn utf16(text: &str) -> Vec<u8> {
     let units = text.replace('\n', "\r\n").encode_utf16().collect::<Vec<u16>>();
     [0xFF, 0xFE].into_iter().chain(units.into_iter().flat_map(u16::to_le_bytes)).collect()
-}
-
-/// Polls the condition for about ten seconds, and panics with `message` if it never holds.
-fn wait_for(message: &str, mut condition: impl FnMut() -> bool) {
-    let is_met = (0..2000).any(|_| {
-        std::thread::sleep(Duration::from_millis(5));
-        condition()
-    });
-    assert!(is_met, "{message}");
 }
 
 fn file_names(directory: &Path) -> Vec<String> {
@@ -83,10 +73,11 @@ async fn utf16_templated_config_file_behaves_as_in_etcd() {
         "apply request took too long",
         "\"msg\":\"request stats\"",
     ];
-    wait_for("an expected log line is missing", || expected.iter().all(|line| test_dir.log().contains(line)));
+    test_dir
+        .wait_until("an expected log line is missing", || expected.iter().all(|line| test_dir.log().contains(line)));
     let is_compressed_backup = |name: &String| name.starts_with("detcd-") && name.ends_with(".log.gz");
     drop(client);
-    wait_for("the rotated log was not compressed", || {
+    test_dir.wait_until("the rotated log was not compressed", || {
         file_names(&logs).len() == 2 && file_names(&logs).iter().any(is_compressed_backup)
     });
     member.signal(Signal::SIGTERM);
@@ -136,7 +127,7 @@ async fn startup_defragmentation_and_memory_locking_work() {
 
     test_dir.add_args(&["--bootstrap-defrag-threshold-megabytes=1"]);
     let (mut member, _) = test_dir.start().await;
-    wait_for("not defragmented", || test_dir.log().contains("finished defragmenting"));
+    test_dir.wait_until("not defragmented", || test_dir.log().contains("finished defragmenting"));
     member.signal(Signal::SIGTERM);
     member.wait();
 
@@ -148,7 +139,7 @@ async fn startup_defragmentation_and_memory_locking_work() {
         !line.is_empty() && line != "0 kB"
     };
     // Without the privilege to lock memory, the member logs a hint instead.
-    wait_for("neither locked nor refused", || locked() || test_dir.log().contains("LimitMEMLOCK=infinity"));
+    test_dir.wait_until("neither locked nor refused", || locked() || test_dir.log().contains("LimitMEMLOCK=infinity"));
     if !test_dir.log().contains("LimitMEMLOCK=infinity") {
         test_dir.wait_until_serving(&mut member).await;
     }

@@ -26,14 +26,6 @@ fn put(key: &str) -> pb::PutRequest {
     pb::PutRequest { key: key.to_owned().into(), value: "v".into(), ..Default::default() }
 }
 
-fn wait_until(message: &str, test_dir: &TestDir, condition: impl Fn() -> bool) {
-    let started = Instant::now();
-    while !condition() {
-        assert!(started.elapsed() < TIMEOUT, "{message}\n{}", test_dir.log());
-        std::thread::sleep(Duration::from_millis(1));
-    }
-}
-
 #[tokio::test]
 async fn member_survives_signals_that_etcd_ignores() {
     let directory = tempfile::tempdir().unwrap();
@@ -93,7 +85,7 @@ fn signal_terminates_a_blocked_start() {
 
         let mut member = spawn();
         drop(silent.accept().unwrap());
-        wait_until("the member did not start", &test_dir, || {
+        test_dir.wait_until("the member did not start", || {
             test_dir.get(test_dir.peer_port, "/members").contains("peerURLs")
         });
         send(member_pid(&member, is_pid_1), "TERM");
@@ -152,7 +144,7 @@ async fn signal_terminates_a_member_installing_a_snapshot() {
     }
     cluster.nodes[lagging].spawn();
     let node = &mut cluster.nodes[lagging];
-    wait_until("no snapshot was received", &node.test_dir, || node.test_dir.log().contains("applying snapshot"));
+    node.test_dir.wait_until("no snapshot was received", || node.test_dir.log().contains("applying snapshot"));
     node.signal(Signal::SIGTERM);
     assert_eq!(node.wait_for_exit().signal(), Some(Signal::SIGTERM as i32), "{}", node.test_dir.log());
     node.start().await;
@@ -174,7 +166,7 @@ async fn second_signal_does_not_interrupt_graceful_shutdown() {
     let _events = watch.watch(requests).await.unwrap();
     client.put(put("k")).await.unwrap();
     member.signal(Signal::SIGTERM);
-    wait_until("the signal was not logged", &test_dir, || test_dir.log().contains("received signal; shutting down"));
+    test_dir.wait_until("the signal was not logged", || test_dir.log().contains("received signal; shutting down"));
     assert!(member.is_running());
     member.signal(Signal::SIGINT);
     member.signal(Signal::SIGTERM);

@@ -3,7 +3,6 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
 use detcd_io::entropy::Entropy;
 use detcd_io::wal::{WATERMARK_FILE, Watermark};
@@ -12,7 +11,6 @@ use nix::sys::signal::Signal;
 
 use crate::cluster::{Cluster, Node};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 /// The store lags, so that only the WAL has the newest writes.
 const LAZY_STORE: [&str; 1] = ["--backend-batch-interval=1h"];
 
@@ -22,22 +20,11 @@ fn wal_files(node: &Node, suffix: &str) -> Vec<PathBuf> {
     paths.collect::<std::collections::BTreeSet<_>>().into_iter().collect()
 }
 
-fn wait_for<T>(what: &str, probe: impl Fn() -> Option<T>) -> T {
-    let started = Instant::now();
-    loop {
-        if let Some(found) = probe() {
-            return found;
-        }
-        assert!(started.elapsed() < TIMEOUT, "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
-
 /// The last segment, and its synced bytes.
 fn tail(node: &Node) -> (File, Vec<u8>) {
     // A read that races with the member's write may be torn.
     let path = wal_files(node, WATERMARK_FILE).remove(0);
-    let watermark = wait_for("a valid watermark", || Watermark::decode(&fs::read(&path).unwrap()));
+    let watermark = node.test_dir.wait_for("no valid watermark", || Watermark::decode(&fs::read(&path).unwrap()));
     let file = File::options().read(true).write(true).open(wal_files(node, ".wal").pop().unwrap()).unwrap();
     let mut bytes = vec![0; watermark.offset as usize];
     file.read_exact_at(&mut bytes, 0).unwrap();
@@ -69,7 +56,8 @@ fn replace_watermark_with_copy(node: &Node) {
 /// Returns the offset of `key` in the last segment. A member responds once a quorum has synced, which need not include
 /// itself.
 fn wait_until_synced(node: &Node, key: &str) -> usize {
-    wait_for(key, || tail(node).1.windows(key.len()).position(|window| window == key.as_bytes()))
+    let offset = || tail(node).1.windows(key.len()).position(|window| window == key.as_bytes());
+    node.test_dir.wait_for(&format!("{key} was not synced"), offset)
 }
 
 fn flip_bit_of(node: &Node, key: &str) {
