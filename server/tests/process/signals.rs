@@ -115,6 +115,21 @@ fn member_pid(member: &Member, is_pid_1: bool) -> u32 {
     children.trim().parse().unwrap()
 }
 
+#[test]
+#[cfg(target_env = "gnu")]
+fn signal_is_not_lost_while_its_handler_is_installed() {
+    let directory = tempfile::tempdir().unwrap();
+    let (test_dir, library) = (TestDir::new(directory.path()), directory.path().join("early_signal.so"));
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/process/early_signal.c");
+    let status = Command::new("cc").args(["-shared", "-fPIC", source, "-ldl", "-o"]).arg(&library).status().unwrap();
+    assert!(status.success());
+    for signal in [Signal::SIGTERM as i32, Signal::SIGINT as i32] {
+        let mut command = test_dir.command();
+        command.env("LD_PRELOAD", &library).env("EARLY_SIGNAL", signal.to_string());
+        assert_eq!(Member::run(command).wait().signal(), Some(signal), "{}", test_dir.log());
+    }
+}
+
 /// A first start that is interrupted at any point leaves a directory that the next start accepts.
 #[tokio::test]
 async fn first_start_can_be_interrupted_at_any_point() {

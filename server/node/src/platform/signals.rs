@@ -12,7 +12,8 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use detcd_services::audit::AuditLog;
 use nix::libc::{self, c_int};
-use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
+use nix::sys::signal::{SigSet, Signal};
+use signal_hook::consts::{SIGHUP, SIGQUIT};
 use signal_hook::iterator::Signals;
 use tokio::sync::watch;
 
@@ -29,11 +30,32 @@ const IGNORED: [c_int; 8] = [
     libc::SIGIO,
 ];
 
-/// Ignores a signal from now on. Returns whether it was already ignored.
 #[expect(unsafe_code, reason = "no safe API ignores a signal, and a handler would interrupt system calls")]
-fn ignore(signal: c_int) -> bool {
+fn ignore(signal: c_int) {
     // SAFETY: no code runs when an ignored signal arrives.
-    unsafe { libc::signal(signal, libc::SIG_IGN) == libc::SIG_IGN }
+    unsafe { libc::signal(signal, libc::SIG_IGN) };
+}
+
+#[expect(unsafe_code, reason = "no safe API reads a signal's action")]
+fn is_ignored(signal: c_int) -> bool {
+    // SAFETY: all zeros are a valid `sigaction`, and without a new action the call only writes to that value.
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        libc::sigaction(signal, std::ptr::null(), &raw mut action) == 0 && action.sa_sigaction == libc::SIG_IGN
+    }
+}
+
+/// `signal_hook` installs a handler before it stores the handler's action, and would drop a signal in between.
+fn register() -> io::Result<Signals> {
+    let mut set = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM, Signal::SIGQUIT]);
+    // Under `nohup`, SIGHUP stays ignored.
+    if !is_ignored(SIGHUP) {
+        set.add(Signal::SIGHUP);
+    }
+    set.thread_block()?;
+    let signals = Signals::new(set.iter().map(|signal| signal as c_int));
+    set.thread_unblock()?;
+    signals
 }
 
 /// Tracks whether a shutdown signal has arrived. Clones share the state. The default ignores the OS's signals.
@@ -51,7 +73,7 @@ pub struct RunningGuard<'a>(&'a ShutdownSignal);
 
 impl ShutdownSignal {
     /// Starts the signal thread, and ignores the signals that etcd ignores. `exit` terminates the process with a
-    /// signal.
+    /// signal. Call it before other threads exist, or one of them could drop a signal.
     ///
     /// # Errors
     /// The thread cannot be spawned.
@@ -59,11 +81,7 @@ impl ShutdownSignal {
         for signal in IGNORED.into_iter().chain(detcd_io::platform::ignored_signals()) {
             ignore(signal);
         }
-        let mut signals = Signals::new([SIGINT, SIGTERM, SIGQUIT])?;
-        // Under `nohup`, SIGHUP stays ignored.
-        if !ignore(SIGHUP) {
-            signals.add_signal(SIGHUP)?;
-        }
+        let mut signals = register()?;
         let shutdown = Self::default();
         let sender = shutdown.clone();
         let handle_signals = move || {
@@ -130,6 +148,8 @@ mod tests {
     use std::pin::pin;
     use std::sync::Mutex;
     use std::task::{Context, Wake, Waker};
+
+    use signal_hook::consts::{SIGINT, SIGTERM};
 
     use super::*;
 
