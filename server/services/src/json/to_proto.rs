@@ -95,7 +95,9 @@ impl Encoder<'_> {
             Kind::Message(message) => self.with_length(field, |encoder| encoder.message(message, depth - 1)),
             Kind::Text | Kind::Bytes => {
                 let Token::Text(text) = self.tokens.next()? else { return Err(self.invalid_value(field)) };
-                if text.is_empty() && !has_presence {
+                // Base64 ignores line breaks.
+                let ignored: &[char] = if matches!(field.kind, Kind::Bytes) { &['\r', '\n'] } else { &[] };
+                if text.trim_start_matches(ignored).is_empty() && !has_presence {
                     return Ok(());
                 }
                 encode_key(field.number, WireType::LengthDelimited, self.out);

@@ -17,6 +17,7 @@ fn corpus_upholds_invariants_and_covers_every_outcome() {
         r#"watch: {"create_request":{"key":"YQ==","filters":["NOPUT","NODELETE"]}}"#,
         r#"watch: {"cancel_request":{"watch_id":"-3"}}"#,
         r#"texts: {"name":"é😀\"\\\n","options":{"no_password":true}}"#,
+        "line-breaks: {}",
         "texts: invalid character 'o' in literal null (expecting 'u')",
     ] {
         assert!(outcomes.contains(expected), "{expected} is not in\n{outcomes}");
