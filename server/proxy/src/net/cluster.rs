@@ -16,12 +16,11 @@ use tonic::{Code, Status};
 
 use super::flags::Flags;
 use super::namespace::Namespace;
-use super::pool::{Member, Pool, TXN};
+use super::pool::{Member, Pool, RANGE, TXN};
 use super::wire::{Reader, decode, frame};
 use crate::service::{Messages, NO_LEADER, Reply, Upstream, lock};
 use crate::state::{Caller, Epoch};
 
-pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
 pub(super) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 pub(super) const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 pub(super) const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";

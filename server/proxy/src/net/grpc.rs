@@ -22,9 +22,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Code, Status};
 
 use super::account::Account;
-use super::cluster::{Cluster, KEEP_ALIVE, MEMBER_LIST, RANGE, WATCH};
+use super::cluster::{Cluster, KEEP_ALIVE, MEMBER_LIST, WATCH};
 use super::flags::Flags;
-use super::pool::TXN;
+use super::pool::{RANGE, TXN};
 use super::registry::Registry;
 use super::wire::{Budget, Reader, decode, frame, rewrite};
 use crate::service::{Messages, Proxy, retryable};

@@ -4,7 +4,7 @@
 //! - `dial`, `tls`: endpoints, DNS discovery and TLS settings
 //! - `gateway`: the TCP gateway
 //! - `wire`: gRPC framing
-//! - `pool`: connections to members
+//! - `health`, `pool`: health checks and connections to members
 //! - `namespace`, `cluster`: typed calls to the cluster
 //! - `account`: the proxy's own user
 //! - `registry`: endpoint auto-sync and the proxy's own registration
@@ -18,6 +18,7 @@ mod flags;
 pub mod fuzz;
 mod gateway;
 mod grpc;
+mod health;
 mod monitor;
 mod namespace;
 mod pool;

@@ -1,4 +1,4 @@
-//! Connections to the members. Requests go round-robin to the healthy ones, or to any connected one if none is healthy.
+//! Connections to the members. Requests go round-robin to the healthiest ones.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,25 +9,25 @@ use std::time::Duration;
 use axum::body::Body;
 use detcd_io::boot::url::Url;
 use detcd_node::frontend::{Connector, Socket};
-use http::{Request, Response};
+use http::{HeaderMap, Request, Response};
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use prost::Message as _;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use super::dial::{self, DIAL_TIMEOUT};
 use super::flags::Flags;
+use super::health::{self, Health};
 use super::tls::ClientTls;
 use super::wire::{self, Budget, MESSAGE_BYTES_MAX, Reader};
 use crate::service::{NO_LEADER, lock};
 use crate::state::Caller;
 
 pub(super) const TXN: &str = "/etcdserverpb.KV/Txn";
-const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
-/// Also how long a caller that requires a leader waits for a connection.
-const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
 const GET_TIMEOUT: Duration = Duration::from_secs(8);
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(4);
@@ -42,8 +42,7 @@ const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
 pub(super) struct Member {
     url: Arc<Url>,
     sender: SendRequest<Body>,
-    /// Whether it responds, has a leader and is not a learner.
-    is_healthy: bool,
+    health: Health,
 }
 
 pub(super) struct Pool {
@@ -64,8 +63,8 @@ pub(super) struct Pool {
 
 /// The members that requests may go to.
 fn usable(members: &[Member]) -> impl Iterator<Item = &Member> {
-    let is_any_healthy = members.iter().any(|member| member.is_healthy);
-    members.iter().filter(move |member| member.is_healthy == is_any_healthy)
+    let best = members.iter().map(|member| member.health).max();
+    members.iter().filter(move |member| Some(member.health) == best)
 }
 
 fn authority(url: &Url) -> &str {
@@ -165,27 +164,38 @@ impl Pool {
         let (sender, connection) =
             self.builder.handshake(self.open(url, "h2").await?).await.map_err(io::Error::other)?;
         let mut connection = tokio::spawn(connection);
-        let member = Member { url: Arc::clone(url), sender, is_healthy: false };
+        let mut member = Member { url: Arc::clone(url), sender, health: Health::Down };
         loop {
             // A sole endpoint is checked only once, because requests have no other place to go.
             let is_listed = self.members.borrow().iter().any(|member| Arc::ptr_eq(&member.url, url));
             if !is_listed || lock(&self.endpoints).len() > 1 {
-                let caller = Caller { token: None, requires_leader: true };
-                let check =
-                    async { self.send(member.clone(), TXN, &caller, wire::frame(&[]).into()).await?.single().await };
-                let is_healthy = match timeout(HEALTH_TIMEOUT, check).await {
-                    Ok(Err(status)) if !is_listed && status.message().starts_with("grpc-proxy:") => {
+                member.health = match self.probe(&member, health::refusable()).await {
+                    Err(status) if !is_listed && status.message().starts_with("grpc-proxy:") => {
                         return Err(io::Error::other(status.message()));
                     }
-                    result => matches!(result, Ok(Ok(_))),
+                    Err(status) if health::is_refusal(&status) => {
+                        // The second probe may hang, so requests move first.
+                        if member.health == Health::Healthy {
+                            self.publish(Member { health: Health::Sick, ..member.clone() });
+                        }
+                        member.health.after(&self.probe(&member, HeaderMap::new()).await).min(Health::Sick)
+                    }
+                    result => member.health.after(&result),
                 };
                 last_error.clear();
-                self.publish(Member { is_healthy, ..member.clone() });
+                self.publish(member.clone());
             }
-            if timeout(HEALTH_INTERVAL, &mut connection).await.is_ok() {
+            if timeout(health::INTERVAL, &mut connection).await.is_ok() {
                 return Err(io::Error::other("the connection was closed"));
             }
         }
+    }
+
+    async fn probe(&self, member: &Member, headers: HeaderMap) -> Result<(), Status> {
+        let caller = Caller { token: None, requires_leader: true };
+        let body = wire::frame(&health::probe().encode_to_vec()).into();
+        let read = async { self.send_with(member.clone(), RANGE, &caller, headers, body).await?.single().await };
+        timeout(health::TIMEOUT, read).await.map_err(|_| Status::deadline_exceeded("no response"))?.map(drop)
     }
 
     /// A usable member other than `excluded`, in rotation.
@@ -197,17 +207,17 @@ impl Pool {
 
     fn publish(&self, member: Member) {
         let endpoint = member.url.to_string();
-        let healthy = member.is_healthy;
+        let health = member.health;
         let update = |members: &mut Vec<Member>| {
             if let Some(listed) = members.iter_mut().find(|listed| Arc::ptr_eq(&listed.url, &member.url)) {
-                return std::mem::replace(&mut listed.is_healthy, healthy) != healthy;
+                return std::mem::replace(&mut listed.health, health) != health;
             }
             self.connections.fetch_add(1, Ordering::SeqCst);
             members.push(member);
             true
         };
         if self.members.send_if_modified(update) {
-            tracing::info!(endpoint, healthy, "endpoint health changed");
+            tracing::info!(endpoint, healthy = health == Health::Healthy, ?health, "endpoint health changed");
         }
     }
 
@@ -223,7 +233,7 @@ impl Pool {
                     return Ok(member.clone());
                 }
             }
-            if timeout(HEALTH_TIMEOUT, members.changed()).await.is_err() && caller.requires_leader {
+            if timeout(health::TIMEOUT, members.changed()).await.is_err() && caller.requires_leader {
                 return Err(Status::unavailable(NO_LEADER));
             }
         }
@@ -239,11 +249,22 @@ impl Pool {
         }
     }
 
-    pub(super) async fn send(
+    pub(super) fn send(
+        &self,
+        member: Member,
+        path: &str,
+        caller: &Caller,
+        body: Body,
+    ) -> impl Future<Output = Result<Reader, Status>> {
+        self.send_with(member, path, caller, HeaderMap::new(), body)
+    }
+
+    async fn send_with(
         &self,
         mut member: Member,
         path: &str,
         caller: &Caller,
+        headers: HeaderMap,
         body: Body,
     ) -> Result<Reader, Status> {
         let scheme = if member.url.scheme().is_secure() { "https" } else { "http" };
@@ -255,7 +276,8 @@ impl Pool {
         if caller.requires_leader {
             request = request.header("hasleader", "true");
         }
-        let request = request.body(body).map_err(|error| Status::internal(error.to_string()))?;
+        let mut request = request.body(body).map_err(|error| Status::internal(error.to_string()))?;
+        request.headers_mut().extend(headers);
         let response = member.sender.send_request(request);
         // A request that races with the connection's end fails only once all senders are dropped (hyper issue 4122).
         drop(member);
@@ -274,7 +296,7 @@ impl Pool {
     pub(super) async fn get(&self, path: &str) -> io::Result<Response<Incoming>> {
         let mut urls: Vec<Url> = lock(&self.endpoints).values().map(|(url, _)| url.clone()).collect();
         urls.sort_by_cached_key(|url| {
-            !self.members.borrow().iter().any(|member| member.is_healthy && *member.url == *url)
+            !self.members.borrow().iter().any(|member| member.health == Health::Healthy && *member.url == *url)
         });
         let mut last_error = io::Error::other("no endpoints");
         for url in urls {
@@ -305,13 +327,13 @@ mod tests {
         let pool = Pool::new(&Flags::parse(&args).unwrap().unwrap()).await.unwrap();
         let (socket, _silent_member) = tokio::io::duplex(4096);
         let (sender, connection) = pool.builder.handshake(TokioIo::new(socket)).await.unwrap();
-        let member = Member { url: Arc::new(pool.configured[0].clone()), sender, is_healthy: true };
+        let member = Member { url: Arc::new(pool.configured[0].clone()), sender, health: Health::Healthy };
         let caller = Caller { token: None, requires_leader: false };
         tokio::select! {
             biased;
             _ = pool.send(member, TXN, &caller, Body::empty()) => panic!("the request must stay in flight"),
             // This future ends with the last sender.
-            ended = timeout(HEALTH_TIMEOUT, connection) => ended.unwrap().unwrap(),
+            ended = timeout(health::TIMEOUT, connection) => ended.unwrap().unwrap(),
         }
     }
 

@@ -10,9 +10,10 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use super::account::Account;
-use super::cluster::{MEMBER_LIST, RANGE};
+use super::cluster::MEMBER_LIST;
 use super::dial::parse_endpoint;
 use super::flags::Flags;
+use super::pool::RANGE;
 use crate::service::{Upstream as _, lock};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -11,10 +11,11 @@ use tonic::Request;
 
 use super::{Cluster, Node};
 use crate::member::{Member, free_port};
+use crate::proxy::Server;
 
 const WRAPPER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/conformance/internal/slow/testdata/slowdisk.c");
 const REFUSAL: &str = "there is no connection available";
-const HANG_MILLIS: u64 = 3_600_000;
+pub(super) const HANG_MILLIS: u64 = 3_600_000;
 
 /// Also returns the metrics ports.
 async fn start() -> (Cluster, Vec<u16>) {
@@ -22,15 +23,20 @@ async fn start() -> (Cluster, Vec<u16>) {
 }
 
 async fn start_with(args: &[&str]) -> (Cluster, Vec<u16>) {
+    start_prepared("true", |node| node.test_dir.add_args(args)).await
+}
+
+/// `script` runs in the shell that starts a member.
+pub(super) async fn start_prepared(script: &str, mut prepare: impl FnMut(&mut Node)) -> (Cluster, Vec<u16>) {
     let mut ports = Vec::new();
     let cluster = Cluster::start_with(3, |node| {
         let port = free_port();
         ports.push(port);
-        node.test_dir.add_args(args);
+        prepare(node);
         node.test_dir.add_args(&[&format!("--listen-metrics-urls=http://127.0.0.1:{port}")]);
         let wrapper = node.test_dir.directory.join("slowdisk");
         assert!(Command::new("cc").args(["-pthread", WRAPPER, "-o"]).arg(&wrapper).status().unwrap().success());
-        let script = format!(r#"exec '{0}' '{0}.delays' "$0" "$@""#, wrapper.display());
+        let script = format!(r#"{script}; exec '{0}' '{0}.delays' "$0" "$@""#, wrapper.display());
         node.process = Some(Member::run(node.test_dir.command_after_shell(&script)));
     })
     .await;
@@ -51,7 +57,7 @@ async fn start_with_hung_leader() -> (Cluster, usize) {
     (cluster, sick)
 }
 
-fn delay(node: &Node, wal_millis: u64, store_millis: u64) {
+pub(super) fn delay(node: &Node, wal_millis: u64, store_millis: u64) {
     std::fs::write(node.test_dir.directory.join("slowdisk.delays"), format!("{wal_millis} {store_millis}")).unwrap();
 }
 
@@ -189,4 +195,33 @@ fn uploaded_changes(archive: &Path) -> Vec<Segment> {
     let timelines = archive.read_dir().unwrap().flatten();
     let objects = timelines.flat_map(|timeline| timeline.path().join("changes").read_dir()).flatten().flatten();
     objects.filter_map(|object| Some(Segment::parse(&format!("changes/{}", object.file_name().display()))?.0)).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn proxy_avoids_a_sick_member_until_it_recovers() {
+    let (cluster, _) = start().await;
+    let address = |node: &Node| format!("127.0.0.1:{}", node.test_dir.client_port);
+    let proxy = Server::proxy(&cluster.nodes.iter().map(address).collect::<Vec<_>>().join(","), &[]).await;
+    let sick = &cluster.nodes[cluster.follower().await];
+    let id = sick.id().await;
+    let wait_until_used = async |is_used: bool| {
+        let started = Instant::now();
+        loop {
+            let mut members = Vec::new();
+            for _ in 0..6 {
+                let put = proxy.kv().put(pb::PutRequest { key: "a".into(), ..Default::default() }).await;
+                members.extend(put.ok().map(|response| response.into_inner().header.unwrap().member_id));
+            }
+            if members.len() == 6 && members.contains(&id) == is_used {
+                return;
+            }
+            assert!(started.elapsed() < super::TIMEOUT, "{id} in {members:?}");
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+    };
+    wait_until_used(true).await;
+    delay(sick, HANG_MILLIS, 0);
+    wait_until_used(false).await;
+    delay(sick, 0, 0);
+    wait_until_used(true).await;
 }

@@ -87,3 +87,39 @@ async fn auto_sync_and_registration_log_in_but_clients_stay_anonymous() {
     let denied = first.kv().range(pb::RangeRequest { key: "k".into(), ..Default::default() }).await.unwrap_err();
     assert_eq!(denied.message(), "etcdserver: user name is empty");
 }
+
+/// Starts a member that responds only to the requests whose path contains `served`.
+async fn impaired_member(served: &'static str, diverts: bool) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    tokio::spawn(async move {
+        let mut connection = h2::server::handshake(listener.accept().await.unwrap().0).await.unwrap();
+        let mut streams = Vec::new();
+        while let Some(Ok((request, mut respond))) = connection.accept().await {
+            let head = |code| http::Response::builder().header("grpc-status", code);
+            if diverts && request.headers().contains_key("client-api-version") {
+                let head = head("14").header("grpc-message", "there is no connection available");
+                respond.send_response(head.body(()).unwrap(), true).unwrap();
+            } else if request.uri().path().contains(served) {
+                let mut body = respond.send_response(head("0").body(()).unwrap(), false).unwrap();
+                body.send_data(vec![0; 5].into(), true).unwrap();
+            }
+            streams.push((request, respond));
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn sick_member_that_serves_is_preferred_to_stalled_ones() {
+    // An empty transaction is serializable, so it succeeds on a stalled member.
+    let members =
+        [impaired_member("Txn", false).await, impaired_member("Txn", true).await, impaired_member("KV", true).await];
+    let proxy = Server::proxy(&members.join(","), &[]).await;
+    for member in &members {
+        proxy.test_dir.wait_for_log(&format!(r#"{member}","healthy":"#)).await;
+    }
+    for _ in 0..6 {
+        proxy.put("v").await;
+    }
+}

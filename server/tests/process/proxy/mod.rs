@@ -20,7 +20,7 @@ use crate::member::{Member, TestDir};
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running proxy or member, and a connection to it.
-struct Server {
+pub(crate) struct Server {
     process: Member,
     test_dir: TestDir,
     channel: Channel,
@@ -34,7 +34,7 @@ impl Server {
         Self::new(test_dir.start().await.0, test_dir, directory)
     }
 
-    async fn proxy(endpoints: &str, args: &[&str]) -> Self {
+    pub(crate) async fn proxy(endpoints: &str, args: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let (test_dir, mut command) = (TestDir::new(directory.path()), Command::new(env!("CARGO_BIN_EXE_detcd")));
         command.env_clear().args(["grpc-proxy", "start", "--endpoints", endpoints]).args(args);
@@ -54,7 +54,7 @@ impl Server {
         format!("127.0.0.1:{}", self.test_dir.client_port)
     }
 
-    fn kv(&self) -> KvClient<Channel> {
+    pub(crate) fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel.clone())
     }
 
