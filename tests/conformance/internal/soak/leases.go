@@ -75,8 +75,13 @@ func (r *run) renewAndAbandon(ctx context.Context, c *client) {
 		_, _ = c.Put(ctx, fmt.Sprintf("/app/leased/%x/%d", lease.ID, index), "", clientv3.WithLease(lease.ID))
 	}
 	for rand.N(5) > 0 && sleep(ctx, rand.N(ttl*11/10)) {
+		deadline := sent.Add(ttl)
 		sent = time.Now()
 		if _, err := c.KeepAliveOnce(ctx, lease.ID); err != nil {
+			break
+		}
+		// etcd checks the expiry before it takes its lessor's lock. It both renews and revokes a lease that expires in between.
+		if r.isMixed() && time.Now().After(deadline) {
 			break
 		}
 		r.history.Renewed(lease.ID, sent.Add(ttl))
