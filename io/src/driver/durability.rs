@@ -319,9 +319,7 @@ impl<B: Backend> Durability<B> {
             Some(wal::Report::SnapshotSaved { index }) => {
                 tracing::info!("snapshot-index" = index.0, "saved snapshot to disk");
                 self.snapshots.state = LogSnapshotState::Idle(index);
-                self.submit_job(Job::Purge {
-                    snapshot_index: self.retained.map_or(index, |retained| retained.min(index)),
-                })?;
+                self.submit_job(Job::Purge { snapshot_index: index, retained: self.retained })?;
             }
             Some(wal::Report::Cut { index }) => self.snapshots.force_at = self.snapshots.force_at.max(Some(index)),
             Some(wal::Report::Space(wal)) => self.set_space(wal, self.space.store),
@@ -406,6 +404,13 @@ impl<B: Backend> Durability<B> {
             if self.batching == Batching::Idle {
                 self.maybe_snapshot(self.snapshots.durable)?;
             }
+        }
+        // Under a quota, the disk fills up although it reports free space. No snapshot record may fit by then.
+        if self.space() != DiskSpace::Enough
+            && self.workers.jobs.capacity() == self.workers.jobs.max_capacity()
+            && self.retained.take().is_some()
+        {
+            self.submit_job(Job::ReleaseWal)?;
         }
         self.seal_if_due(raft, now)?;
         self.commit_if_synced(raft.persisted())

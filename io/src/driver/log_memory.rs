@@ -160,7 +160,7 @@ impl<B: Backend> Driver<B> {
         Ok(())
     }
 
-    /// The oldest entry of the log that a connected follower still needs. The WAL is not purged beyond it: otherwise a
+    /// The oldest entry of the log that a connected follower still needs. The WAL keeps it if it fits: otherwise a
     /// follower that is sent a snapshot under load could need the next snapshot at once, and never catch up.
     pub(super) fn oldest_needed(&self) -> Option<Index> {
         let Role::Leader(leader) = self.raft.role() else { return None };

@@ -39,6 +39,9 @@ const NO_SPACE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How long excess `.snap` files stay. etcd purges at this interval, and backup scripts may still be reading one.
 const SNAP_PURGE_DELAY: Duration = Duration::from_secs(30);
 
+/// The WAL is kept for followers only while this many more segments fit. Writes continue during a purge.
+const FREE_SEGMENTS_MIN: u64 = 4;
+
 /// A request from the driver.
 #[derive(Debug)]
 pub enum Job {
@@ -51,7 +54,11 @@ pub enum Job {
     Purge {
         /// The index of the snapshot record.
         snapshot_index: Index,
+        /// The oldest entry that a follower needs. It is kept while the disk has space.
+        retained: Option<Index>,
     },
+    /// Remove the WAL segments that the last purge kept for a follower.
+    ReleaseWal,
     /// Switch to the store received from the leader. Its snapshot record must be durable in the WAL.
     Install(LogPosition),
     Restore(Restore),
@@ -95,6 +102,7 @@ pub struct CommitterConfig {
     pub paths: MemberPaths,
     /// Number of WAL segments to retain when purging.
     pub wals_max: usize,
+    pub wal_segment_bytes: u64,
     /// Number of `.snap` files to retain.
     pub snaps_max: usize,
 }
@@ -111,6 +119,8 @@ pub struct Committer<B, D: Disk> {
     stats: Arc<CommitStats>,
     /// The snapshot index of a pending purge. WAL segments and `.snap` files not needed from there on are removed.
     purging: Option<Index>,
+    /// The index of the last snapshot, if its purge was limited for a follower.
+    deferred_purge: Option<Index>,
     /// The most recently purged WAL segment, and when to free the next chunk of its space.
     shrinking: Option<(Instant, ShrinkingFile<D::File>)>,
     /// When to purge `.snap` files.
@@ -156,6 +166,7 @@ impl<B: Backend, D: Disk> Committer<B, D> {
             wal_scrubber: WalScrubber::new(None),
             stats,
             purging: None,
+            deferred_purge: None,
             shrinking: None,
             snap_purge_at: None,
             space,
@@ -177,6 +188,9 @@ impl<B: Backend, D: Disk> Committer<B, D> {
         loop {
             if let Err(fault) = self.check_space().await {
                 return self.fail(fault).await;
+            }
+            if self.deferred_purge.is_some() && self.is_wal_nearly_full().await {
+                self.release_wal();
             }
             let result = tokio::select! {
                 biased;
@@ -244,6 +258,16 @@ impl<B: Backend, D: Disk> Committer<B, D> {
         Ok(())
     }
 
+    /// A follower can catch up from a snapshot, so it must not fill the leader's disk.
+    fn release_wal(&mut self) {
+        self.purging = self.purging.max(self.deferred_purge.take());
+    }
+
+    async fn is_wal_nearly_full(&self) -> bool {
+        let available = self.disk.available_bytes(&self.config.paths.wal_dir).await;
+        available.is_some_and(|bytes| bytes < FREE_SEGMENTS_MIN * self.config.wal_segment_bytes)
+    }
+
     async fn retry(&mut self) -> Result<Option<Completion>, Fault> {
         self.space.retry_at = None;
         match self.space.stalled.take() {
@@ -277,8 +301,14 @@ impl<B: Backend, D: Disk> Committer<B, D> {
                 self.space.has_snap_failed = false;
                 Ok(Some(Completion::Snapshotted { index }))
             }
-            Job::Purge { snapshot_index } => {
-                self.purging = self.purging.max(Some(snapshot_index));
+            Job::Purge { snapshot_index, retained } => {
+                let retained = retained.filter(|retained| *retained < snapshot_index);
+                self.deferred_purge = retained.and(Some(snapshot_index));
+                self.purging = self.purging.max(retained.or(Some(snapshot_index)));
+                Ok(None)
+            }
+            Job::ReleaseWal => {
+                self.release_wal();
                 Ok(None)
             }
             Job::Restore(restore) => self.restore(restore).await.map(|()| Some(Completion::ValueRestored)),

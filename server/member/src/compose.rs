@@ -44,7 +44,7 @@ const FRAGMENT_OVERHEAD_BYTES: usize = 512 * 1024;
 /// The minimum number of WAL segments retained, regardless of the configuration.
 const WALS_MIN: usize = 2;
 /// The capacity of the committer's queue. At most one job of each kind is pending.
-const JOBS_MAX: usize = 5;
+const JOBS_MAX: usize = 6;
 
 /// The components of a member, connected but not yet running.
 pub struct Assembled<D: Disk, B: Backend> {
@@ -283,6 +283,7 @@ fn committer_settings(config: &Config) -> CommitterConfig {
     CommitterConfig {
         paths: config.data.paths.clone(),
         wals_max: retention_limit(config.data.wals_max).max(WALS_MIN),
+        wal_segment_bytes: config.data.wal_segment_bytes,
         snaps_max: retention_limit(config.data.snapshots_max),
     }
 }

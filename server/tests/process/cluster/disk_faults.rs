@@ -57,13 +57,14 @@ async fn torn_wal_is_truncated_and_corrupt_wal_is_replaced() {
 }
 
 /// A small tmpfs, unmounted on drop.
-struct Tmpfs(PathBuf);
+pub(super) struct Tmpfs(PathBuf);
 
 impl Tmpfs {
     /// Returns `None` if this user cannot mount.
-    fn mount(path: &Path) -> Option<Self> {
+    pub(super) fn mount(path: &Path, mebibytes: u32) -> Option<Self> {
         std::fs::create_dir_all(path).unwrap();
-        let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", "size=324m", "none"]).arg(path).output();
+        let mounted =
+            Command::new("mount").args(["-t", "tmpfs", "-o", &format!("size={mebibytes}m"), "none"]).arg(path).output();
         mounted.is_ok_and(|output| output.status.success()).then(|| Self(path.to_owned()))
     }
 
@@ -94,7 +95,7 @@ async fn member_with_full_disk_does_not_block_cluster_and_catches_up_later() {
     let via = cluster.leader_except(Some(full)).await;
     cluster.remove(via, id).await;
     std::fs::remove_dir_all(cluster.nodes[full].test_dir.data_dir()).unwrap();
-    let Some(tmpfs) = Tmpfs::mount(&cluster.nodes[full].test_dir.data_dir()) else {
+    let Some(tmpfs) = Tmpfs::mount(&cluster.nodes[full].test_dir.data_dir(), 324) else {
         println!("SKIPPED: a file system cannot be mounted here");
         return;
     };

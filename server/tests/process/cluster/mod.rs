@@ -20,6 +20,8 @@ mod sick;
 mod slow_requests;
 mod snapshot;
 mod tenants;
+#[cfg(target_os = "linux")]
+mod wal_retention;
 mod wiped;
 
 use std::time::{Duration, Instant};
