@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use detcd_common::status::Refused;
 use detcd_proto::etcdserverpb as pb;
 use http::HeaderMap;
 use tonic::{Code, Status};
@@ -10,27 +9,33 @@ use tonic::{Code, Status};
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 /// Also how long a caller that requires a leader waits for a connection.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(3);
+/// A member recovers only with a faster read. Otherwise, members that are all slow would take turns at being healthy.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Ordered from worst to best.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(super) enum Health {
-    /// It serves no linearizable reads: it hangs, lags, has no leader or is a learner.
+    /// It hangs, has no leader or is a learner.
     Down,
-    /// It sends clients away, but serves those that insist.
+    /// It responds, but its linearizable reads are slow, or it sends clients away.
     Sick,
     Healthy,
 }
 
 impl Health {
-    /// The health after a probe's result.
+    pub(super) fn probe_timeout(self) -> Duration {
+        if self == Self::Healthy { TIMEOUT } else { RECOVERY_TIMEOUT }
+    }
+
+    /// The health of a member that responds, after a probe's result.
     pub(super) fn after(self, result: &Result<(), Status>) -> Self {
         let Err(status) = result else { return Self::Healthy };
         match status.code() {
             // A member checks permissions after ReadIndex.
             Code::PermissionDenied | Code::InvalidArgument => Self::Healthy,
             // Avoiding a member that sheds load would overload the others.
-            Code::ResourceExhausted => self,
-            _ => Self::Down,
+            Code::ResourceExhausted => self.max(Self::Sick),
+            _ => Self::Sick,
         }
     }
 }
@@ -50,10 +55,6 @@ pub(super) fn refusable() -> HeaderMap {
     headers
 }
 
-pub(super) fn is_refusal(status: &Status) -> bool {
-    status.message() == Status::from(Refused::Diverted).message()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -62,7 +63,7 @@ mod tests {
     fn denial_proves_health_and_shedding_proves_nothing() {
         let after = |code| [Health::Down, Health::Healthy].map(|health| health.after(&Err(Status::new(code, ""))));
         assert_eq!(after(Code::InvalidArgument), [Health::Healthy; 2]);
-        assert_eq!(after(Code::ResourceExhausted), [Health::Down, Health::Healthy]);
-        assert_eq!(after(Code::Unavailable), [Health::Down; 2]);
+        assert_eq!(after(Code::ResourceExhausted), [Health::Sick, Health::Healthy]);
+        assert_eq!(after(Code::Unavailable), [Health::Sick; 2]);
     }
 }

@@ -168,19 +168,18 @@ impl Pool {
         loop {
             // A sole endpoint is checked only once, because requests have no other place to go.
             let is_listed = self.members.borrow().iter().any(|member| Arc::ptr_eq(&member.url, url));
-            if !is_listed || lock(&self.endpoints).len() > 1 {
-                member.health = match self.probe(&member, health::refusable()).await {
-                    Err(status) if !is_listed && status.message().starts_with("grpc-proxy:") => {
+            let is_sole = lock(&self.endpoints).len() == 1;
+            if !is_listed || !is_sole {
+                let caller = Caller { token: None, requires_leader: true };
+                let check =
+                    async { self.send(member.clone(), TXN, &caller, wire::frame(&[]).into()).await?.single().await };
+                member.health = match timeout(health::TIMEOUT, check).await {
+                    Ok(Err(status)) if !is_listed && status.message().starts_with("grpc-proxy:") => {
                         return Err(io::Error::other(status.message()));
                     }
-                    Err(status) if health::is_refusal(&status) => {
-                        // The second probe may hang, so requests move first.
-                        if member.health == Health::Healthy {
-                            self.publish(Member { health: Health::Sick, ..member.clone() });
-                        }
-                        member.health.after(&self.probe(&member, HeaderMap::new()).await).min(Health::Sick)
-                    }
-                    result => member.health.after(&result),
+                    Ok(Ok(_)) if is_sole => Health::Healthy,
+                    Ok(Ok(_)) => member.health.after(&self.probe(&member, &caller).await),
+                    _ => Health::Down,
                 };
                 last_error.clear();
                 self.publish(member.clone());
@@ -191,11 +190,14 @@ impl Pool {
         }
     }
 
-    async fn probe(&self, member: &Member, headers: HeaderMap) -> Result<(), Status> {
-        let caller = Caller { token: None, requires_leader: true };
+    async fn probe(&self, member: &Member, caller: &Caller) -> Result<(), Status> {
         let body = wire::frame(&health::probe().encode_to_vec()).into();
-        let read = async { self.send_with(member.clone(), RANGE, &caller, headers, body).await?.single().await };
-        timeout(health::TIMEOUT, read).await.map_err(|_| Status::deadline_exceeded("no response"))?.map(drop)
+        let read =
+            async { self.send_with(member.clone(), RANGE, caller, health::refusable(), body).await?.single().await };
+        timeout(member.health.probe_timeout(), read)
+            .await
+            .map_err(|_| Status::deadline_exceeded("no response"))?
+            .map(drop)
     }
 
     /// A usable member other than `excluded`, in rotation.

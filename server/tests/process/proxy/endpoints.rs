@@ -88,21 +88,17 @@ async fn auto_sync_and_registration_log_in_but_clients_stay_anonymous() {
     assert_eq!(denied.message(), "etcdserver: user name is empty");
 }
 
-/// Starts a member that responds only to the requests whose path contains `served`.
-async fn impaired_member(served: &'static str, diverts: bool) -> String {
+/// Starts a member that responds only to these methods.
+async fn member_that_serves(methods: &'static [&str]) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         let mut connection = h2::server::handshake(listener.accept().await.unwrap().0).await.unwrap();
         let mut streams = Vec::new();
         while let Some(Ok((request, mut respond))) = connection.accept().await {
-            let head = |code| http::Response::builder().header("grpc-status", code);
-            if diverts && request.headers().contains_key("client-api-version") {
-                let head = head("14").header("grpc-message", "there is no connection available");
-                respond.send_response(head.body(()).unwrap(), true).unwrap();
-            } else if request.uri().path().contains(served) {
-                let mut body = respond.send_response(head("0").body(()).unwrap(), false).unwrap();
-                body.send_data(vec![0; 5].into(), true).unwrap();
+            if methods.iter().any(|method| request.uri().path().ends_with(method)) {
+                let head = http::Response::builder().header("grpc-status", "0").body(()).unwrap();
+                let _ = respond.send_response(head, false).and_then(|mut body| body.send_data(vec![0; 5].into(), true));
             }
             streams.push((request, respond));
         }
@@ -110,16 +106,24 @@ async fn impaired_member(served: &'static str, diverts: bool) -> String {
     address
 }
 
-#[tokio::test]
-async fn sick_member_that_serves_is_preferred_to_stalled_ones() {
-    // An empty transaction is serializable, so it succeeds on a stalled member.
-    let members =
-        [impaired_member("Txn", false).await, impaired_member("Txn", true).await, impaired_member("KV", true).await];
+/// Only the better member serves puts.
+async fn assert_prefers(better: &'static [&str], worse: &'static [&str]) {
+    let members = [member_that_serves(better).await, member_that_serves(worse).await];
     let proxy = Server::proxy(&members.join(","), &[]).await;
-    for member in &members {
-        proxy.test_dir.wait_for_log(&format!(r#"{member}","healthy":"#)).await;
-    }
-    for _ in 0..6 {
+    proxy.test_dir.wait_for_log(&format!(r#"{}","healthy":{}"#, members[0], better.contains(&"Range"))).await;
+    proxy.test_dir.wait_for_log(&format!(r#"{}","healthy":"#, members[1])).await;
+    for _ in 0..4 {
         proxy.put("v").await;
     }
+}
+
+#[tokio::test]
+async fn member_whose_reads_stall_is_avoided() {
+    // An empty transaction is serializable, so it succeeds on a stalled member.
+    assert_prefers(&["Txn", "Range", "Put"], &["Txn"]).await;
+}
+
+#[tokio::test]
+async fn slow_member_is_preferred_to_a_frozen_one() {
+    assert_prefers(&["Txn", "Put"], &[]).await;
 }
