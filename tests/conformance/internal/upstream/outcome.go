@@ -29,6 +29,8 @@ var (
 	complaint = regexp.MustCompile(`(?m)^\s+(?:(?:main_test|traffic)\.go:\d+:|Error:)[ \t]+(\S.*)`)
 	// Errors that an overloaded machine causes. Such a run neither passes nor fails.
 	overload = regexp.MustCompile(`^Requiring minimal \S+ qps before failpoint|^linearization: (Timeout|DeadlineExceeded)`)
+	// The suite copies the directories of running members for its report. Like etcd, they purge old files meanwhile.
+	purgedDuringCopy = regexp.MustCompile(`^open member/snap/[0-9a-f]{16}-[0-9a-f]{16}\.snap: no such file`)
 	// The search is exponential in the number of writes that timed out.
 	undecided = regexp.MustCompile(`Linearization (timed out|deadline exceeded)`)
 )
@@ -93,7 +95,7 @@ func judge(text string, succeeded bool) outcome {
 	}
 	limitation, explains := suiteLimitation(text)
 	for _, match := range complaint.FindAllStringSubmatch(text, -1) {
-		if !overload.MatchString(match[1]) && !explains(match[1]) {
+		if !overload.MatchString(match[1]) && !purgedDuringCopy.MatchString(match[1]) && !explains(match[1]) {
 			return outcome{failed, result.fault, match[1]}
 		}
 		if validated.MatchString(text) || undecided.MatchString(text) {

@@ -9,6 +9,7 @@ func TestOnlyFullyValidatedRunsPass(t *testing.T) {
 		timedOut  = "    main_test.go:142: failed triggering failpoint, err: context deadline exceeded\n"
 		canceled  = "    traffic.go:149: Traffic finished before failure was injected: context canceled\n"
 		unhealthy = "    main_test.go:142: failed to verify cluster health after failpoint injection\n"
+		purged    = "    main_test.go:107: open member/snap/0000000000000002-0000000000000ad4.snap: no such file or directory\n"
 		zeroID    = ", diff:\n@type\nData\n  - \t\"\\b\\x00\",\n"
 	)
 	poll := func(cluster, member string) string {
@@ -35,6 +36,10 @@ func TestOnlyFullyValidatedRunsPass(t *testing.T) {
 		{"mismatching entries on raft index 1" + zeroID + "Linearization illegal", false, invalid},
 		{"mismatching entries on raft index 10" + zeroID, false, invalid},
 		{slow, false, failed},
+		{purged + all, false, inconclusive},
+		{purged, false, failed},
+		{purged + unhealthy + all, false, failed},
+		{"    main_test.go:107: open member/snap/db: no such file or directory\n" + all, false, failed},
 		{poll("5", "5") + poll("900", "899") + timedOut + canceled, false, inconclusive},
 		{poll("5", "5") + poll("900", "899") + timedOut + canceled + unhealthy, false, failed},
 		{slow + canceled + all, false, failed},
