@@ -198,6 +198,14 @@ impl Charge {
         self.bytes = bytes;
     }
 
+    /// Moves up to `bytes` to a new charge.
+    #[must_use]
+    pub fn split_off(&mut self, bytes: usize) -> Self {
+        let bytes = bytes.min(self.bytes);
+        self.bytes -= bytes;
+        Self { account: Arc::clone(&self.account), bytes }
+    }
+
     /// Releases all but `bytes`.
     pub fn shrink_to(&mut self, bytes: usize) {
         if self.bytes <= bytes {

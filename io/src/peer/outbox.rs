@@ -1,15 +1,19 @@
-//! A bounded queue of outgoing messages for one peer and one channel. Pushing never blocks. A stream writer drains the
-//! whole queue, so that the batch goes out in one write.
+//! A bounded queue of outgoing messages for one peer and one channel. Pushing never blocks. A stream writer takes a
+//! batch, so that small messages go out in one write.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 
+use detcd_core::ids::Index;
 use detcd_core::raft::Message;
 use tokio::sync::Notify;
 
 use super::inbox::message_size;
 use super::limits;
 use crate::memory::{Charge, Consumer, MemoryBudget};
+
+/// A batch ends once its appends reach this size. The rest stay queued, where a resend can still replace them.
+const BATCH_APPEND_BYTES: usize = 1 << 20;
 
 /// A multi-producer, multi-consumer message queue.
 #[derive(Debug)]
@@ -64,6 +68,33 @@ impl Outbox {
         drop(queue);
         self.filled.notify_one();
         Ok(())
+    }
+
+    /// Removes the appends whose entries all follow `index`.
+    pub fn discard_appends_after(&self, index: Index) {
+        let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        queue
+            .messages
+            .retain(|message| !matches!(message, Message::Append { previous, .. } if index <= previous.index));
+        let bytes = queue.messages.iter().map(message_size).sum();
+        queue.charge.shrink_to(bytes);
+    }
+
+    /// Removes the oldest messages. The caller holds the charge until they are written.
+    pub fn take_batch(&self) -> (VecDeque<Message>, Charge) {
+        let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        let (mut batch, mut bytes, mut append_bytes) = (VecDeque::new(), 0, 0);
+        while append_bytes < BATCH_APPEND_BYTES
+            && let Some(message) = queue.messages.pop_front()
+        {
+            let size = message_size(&message);
+            bytes += size;
+            if matches!(message, Message::Append { .. }) {
+                append_bytes += size;
+            }
+            batch.push_back(message);
+        }
+        (batch, queue.charge.split_off(bytes))
     }
 
     /// Drains the queue, oldest first. The caller holds the charge until the messages are written.

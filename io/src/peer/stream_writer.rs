@@ -11,6 +11,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use detcd_core::ids::Index;
 use detcd_core::raft::Message;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Interval, sleep};
@@ -33,12 +34,18 @@ const CHUNK_BYTES: usize = 128 << 10;
 pub struct StreamWriters {
     appends: StreamWriter,
     messages: StreamWriter,
+    /// The index of the entry that was sent last, on any path.
+    last_sent: AtomicU64,
 }
 
 impl StreamWriters {
     #[must_use]
     pub fn new(memory: &MemoryBudget) -> Self {
-        Self { appends: StreamWriter::new(Kind::Appends, memory), messages: StreamWriter::new(Kind::Messages, memory) }
+        Self {
+            appends: StreamWriter::new(Kind::Appends, memory),
+            messages: StreamWriter::new(Kind::Messages, memory),
+            last_sent: AtomicU64::new(0),
+        }
     }
 
     pub const fn get(&self, kind: Kind) -> &StreamWriter {
@@ -46,6 +53,22 @@ impl StreamWriters {
             Kind::Appends => &self.appends,
             Kind::Messages => &self.messages,
         }
+    }
+
+    /// Call before sending any message. If it resends the entries after some index, this discards the queued appends
+    /// from there on, and returns the index for the host's own queue.
+    ///
+    /// After a loss or a rejection, Raft resends its whole in-flight window. On a slow link, the copies would overflow
+    /// the queue, which is another loss.
+    pub fn discard_superseded(&self, message: &Message) -> Option<Index> {
+        let Message::Append { previous, entries, .. } = message else { return None };
+        if self.last_sent.swap(entries.last()?.index.0, Ordering::Relaxed) <= previous.index.0 {
+            return None;
+        }
+        for kind in Kind::ALL {
+            self.get(kind).outbox.discard_appends_after(previous.index);
+        }
+        Some(previous.index)
     }
 
     /// The first open stream that can carry the message. Without one, the host posts it.
@@ -138,7 +161,7 @@ impl StreamWriter {
                 _ = heartbeats.tick() => encoder.heartbeat(&mut out),
             }
             let is_last = is_stopping;
-            let (messages, _charge) = self.outbox.take();
+            let (messages, charge) = if is_last { self.outbox.take() } else { self.outbox.take_batch() };
             let send = send_batch(messages, &mut encoder, &mut out, &sink, sent_bytes);
             let flush_expired = async {
                 await_once(&mut stop, &mut is_stopping).await;
@@ -159,6 +182,10 @@ impl StreamWriter {
             }
             if is_last {
                 break CloseReason::Stopped;
+            }
+            // As between the chunks of one batch.
+            if CHUNK_BYTES <= charge.bytes() {
+                coop::yield_now().await;
             }
         };
         let unsent = self.close(id);

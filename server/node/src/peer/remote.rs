@@ -185,6 +185,9 @@ impl Remote {
 
     /// Queues a message on the first available path.
     pub(super) fn send(&self, message: Message) {
+        if let Some(index) = self.writers.discard_superseded(&message) {
+            self.posts.discard_appends_after(index);
+        }
         let result = match self.writers.route(&message) {
             Some(kind) => self.writer(kind).push(message),
             None => self.posts.push(message),

@@ -248,6 +248,7 @@ impl Inner {
         sent: SentMessage,
     ) -> Option<MessageOutcome> {
         let remote = self.sockets[from].peers.get(&to).filter(|_| !self.sends_datagrams)?;
+        remote.writers.discard_superseded(message);
         let kind = remote.writers.route(message)?;
         if remote.writers.get(kind).push(message.clone()).is_err() {
             return Some(MessageOutcome::Full);
