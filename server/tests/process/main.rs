@@ -15,6 +15,7 @@ mod embedded;
 mod foreign;
 mod formats;
 mod gateway;
+mod half_close;
 mod http2;
 mod import;
 mod large_replies;

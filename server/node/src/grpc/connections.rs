@@ -29,6 +29,7 @@ use crate::grpc::request_reader::STREAM_WINDOW_BYTES;
 use crate::grpc::services::{GrpcServices, is_grpc};
 use crate::grpc::shedding::{self, ClientConnection, FrameShedder};
 use crate::transport::connection_limit::{ConnectionSlot, Listener};
+use crate::transport::half_close;
 use crate::transport::http1_head::{HeadMeter, MeteredHeads};
 use crate::transport::sockets::Accepted;
 use crate::transport::streams::{ConnectionTask, Graceful, StartedStreams};
@@ -197,7 +198,7 @@ async fn serve_connection(
         opened = accepted.open() => opened,
     };
     let Some(socket) = opened else { return };
-    let is_tls = socket.is_tls();
+    let (is_tls, was_closed) = (socket.is_tls(), socket.is_read_closed());
     let common_name = socket.common_name().filter(|_| config.client_cert_auth);
     let certificate = common_name.map(|name| ClientCertificate { common_name: name.into() });
     let new_streams = StartedStreams::default();
@@ -210,9 +211,14 @@ async fn serve_connection(
     let header_meter = Arc::<HeadMeter>::default();
     let input = MeteredHeads::new(output.clone(), Arc::clone(&header_meter), handlers.memory.clone(), buffers);
     let input = FilteredInput::new(input, client.clone().map(FrameShedder::new));
+    let socket = output.clone();
     let service = service_fn(move |mut request: Request<Incoming>| {
         if client.as_ref().is_some_and(|client| client.sheds_request(&mut request)) {
-            return Either::Left(shedding::reject(request.into_body()).map(Ok));
+            return shedding::reject(request.into_body()).map(Ok).left_future().left_future();
+        }
+        // An RPC can wait in the listen backlog for the whole startup. Once abandoned, it could overwrite its retry.
+        if was_closed && !request.method().is_safe() {
+            return async { Ok(half_close::cancelled()) }.boxed().right_future().left_future();
         }
         let is_http1 = request.version() < Version::HTTP_2;
         let mut request = request.map(|body| if is_http1 { header_meter.on_request(body) } else { Body::new(body) });
@@ -229,10 +235,20 @@ async fn serve_connection(
         if let Some(certificate) = &certificate {
             request.extensions_mut().insert(certificate.clone());
         }
-        Either::Right(handlers.call(request))
+        if is_http1 && request.method().is_safe() {
+            let response = half_close::respond_before_eof(socket.clone(), handlers.call(request));
+            return response.boxed().right_future().left_future();
+        }
+        handlers.call(request).right_future()
     });
     let connection = pin!(builder.serve_connection(TokioIo::new(tokio::io::join(input, output.clone())), service));
-    if let Err(error) = ConnectionTask::new(connection, new_streams, output.clone(), shutdown).await {
+    let result = ConnectionTask::new(connection, new_streams, output.clone(), shutdown).await;
+    finish_connection(result, output, takeover).await;
+}
+
+/// Runs the handler of an upgrade, if there is one, after HTTP has ended.
+async fn finish_connection(result: Result<(), axum::BoxError>, output: BufferedSocket, takeover: Takeover) {
+    if let Err(error) = result {
         tracing::debug!(%error, "client connection failed");
     } else if output.enable_flush().await.is_ok()
         && let Some(upgrade_handler) = takeover.take()
@@ -281,18 +297,23 @@ mod tests {
         out.extend_from_slice(payload);
     }
 
-    /// Sends `reset_count` requests that are reset immediately, then a normal one. Returns the type of the frame that
-    /// the server responds with.
-    async fn response_after_resets(reset_count: u32) -> u8 {
+    /// Connects to a new server, which runs until the sender is dropped.
+    async fn connect(router: Router) -> (TcpStream, watch::Sender<bool>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let (_close, closed) = watch::channel(false);
-        let handlers = Handlers::http_only(Router::new().route("/", any(async || "here")));
+        let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (close, closed) = watch::channel(false);
         let interval = Duration::from_secs(100);
         let keepalive = Keepalive { interval, timeout: interval, client_interval: interval, permits_idle_pings: false };
         let config =
             ConnectionConfig { protocols: Protocols::Both, streams_max: u32::MAX, keepalive, client_cert_auth: false };
-        tokio::spawn(serve(Listener::for_test(listener), handlers, config, closed));
+        tokio::spawn(serve(Listener::for_test(listener), Handlers::http_only(router), config, closed));
+        (socket, close)
+    }
+
+    /// Sends `reset_count` requests that are reset immediately, then a normal one. Returns the type of the frame that
+    /// the server responds with.
+    async fn response_after_resets(reset_count: u32) -> u8 {
+        let (mut socket, _close) = connect(Router::new().route("/", any(async || "here"))).await;
         let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
         frame(&mut bytes, SETTINGS, 0, 0, &[]);
         for stream in 0..reset_count {
@@ -316,14 +337,7 @@ mod tests {
     /// The last frame that such a client receives is a GOAWAY with the reason.
     #[tokio::test]
     async fn excessive_pings_get_goaway_too_many_pings() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let (_close, closed) = watch::channel(false);
-        let interval = Duration::from_secs(100);
-        let keepalive = Keepalive { interval, timeout: interval, client_interval: interval, permits_idle_pings: false };
-        let config =
-            ConnectionConfig { protocols: Protocols::Both, streams_max: u32::MAX, keepalive, client_cert_auth: false };
-        tokio::spawn(serve(Listener::for_test(listener), Handlers::http_only(Router::new()), config, closed));
+        let (mut socket, _close) = connect(Router::new()).await;
         let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
         frame(&mut bytes, SETTINGS, 0, 0, &[]);
         (0..4).for_each(|_| frame(&mut bytes, 6, 0, 0, &[7; 8]));
@@ -332,6 +346,21 @@ mod tests {
         let reading = tokio::time::timeout(Duration::from_secs(30), socket.read_to_end(&mut received));
         reading.await.expect("the server closes the connection").unwrap();
         assert!(received.ends_with(b"\0\0\0\x0btoo_many_pings"), "{}", received.escape_ascii());
+    }
+
+    #[tokio::test]
+    async fn half_close_cancels_a_hung_request_but_not_a_large_response() {
+        const BYTES: usize = 16 << 20;
+        let router = Router::new().route("/hung", any(std::future::pending::<()>)).fallback(async || vec![0_u8; BYTES]);
+        for (path, expected) in [("/hung", 0), ("/large", BYTES)] {
+            let (mut socket, _close) = connect(router.clone()).await;
+            socket.write_all(format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes()).await.unwrap();
+            socket.shutdown().await.unwrap();
+            let mut received = Vec::new();
+            let reading = tokio::time::timeout(Duration::from_secs(30), socket.read_to_end(&mut received));
+            reading.await.expect("the server closes the connection").unwrap();
+            assert_eq!(received.iter().rev().take_while(|byte| **byte == 0).count(), expected);
+        }
     }
 
     #[tokio::test]

@@ -5,6 +5,7 @@ pub(crate) mod connection_limit;
 mod connection_set;
 pub(crate) mod dialer;
 pub(crate) mod frames;
+pub(crate) mod half_close;
 pub(crate) mod http1_head;
 pub(crate) mod local;
 mod pings;

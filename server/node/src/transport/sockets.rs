@@ -4,6 +4,7 @@
 
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::AsFd as _;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use std::time::Duration;
 
 use detcd_services::config::Sockets;
 use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixStream};
@@ -69,6 +71,21 @@ impl Connection {
             Self::Tls(stream) => stream.get_ref().0.limit_unsent_bytes(),
             _ => {}
         }
+    }
+
+    /// Whether the peer has closed its side, even if data remains to be read.
+    pub(crate) fn is_read_closed(&self) -> bool {
+        #[cfg(target_os = "linux")]
+        const CLOSED: PollFlags = PollFlags::from_bits_retain(nix::libc::POLLRDHUP);
+        #[cfg(not(target_os = "linux"))]
+        const CLOSED: PollFlags = PollFlags::POLLHUP;
+        let socket = match self {
+            Self::Tcp(socket) => socket.as_fd(),
+            Self::Unix(socket) => socket.as_fd(),
+            Self::Tls(stream) => return stream.get_ref().0.is_read_closed(),
+        };
+        // tokio only assumes the readiness of a socket that it has just accepted.
+        poll(&mut [PollFd::new(socket, CLOSED)], PollTimeout::ZERO) == Ok(1)
     }
 
     pub(crate) const fn is_tls(&self) -> bool {

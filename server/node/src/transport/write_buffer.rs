@@ -42,8 +42,17 @@ pub(crate) struct BufferedSocket {
     streams: Arc<AtomicUsize>,
 }
 
+/// Whether a read reports EOF, or stays pending.
+#[derive(Clone, Copy, Eq, PartialEq)]
+enum Eof {
+    Reported,
+    Held,
+    HeldUntilFlush,
+}
+
 struct Shared {
     socket: Connection,
+    eof: Eof,
     buffer: BytesMut,
     /// Frames that are not from h2. They join `buffer` between two of h2's frames.
     inserted: Vec<u8>,
@@ -66,6 +75,7 @@ impl BufferedSocket {
         let pings = PingEnforcer::new(min_ping_interval, permits_idle_pings);
         let shared = Shared {
             socket,
+            eof: Eof::Reported,
             buffer: BytesMut::new(),
             pings,
             goaway_sent: false,
@@ -86,6 +96,15 @@ impl BufferedSocket {
     /// How long the request that was just read has waited, if the connection has a backlog.
     pub(crate) fn unread(&self) -> Option<Unread> {
         self.lock().pings.unread()
+    }
+
+    pub(crate) fn hold_eof(&self) {
+        self.lock().eof = Eof::Held;
+    }
+
+    /// hyper flushes in each poll, once it has written all that it has of a response.
+    pub(crate) fn release_eof_after_flush(&self) {
+        self.lock().eof = Eof::HeldUntilFlush;
     }
 
     /// Queues whole frames. Reading pauses while the client does not take them.
@@ -199,6 +218,9 @@ impl AsyncRead for BufferedSocket {
                 return Poll::Pending;
             }
             let bytes = &read_buf.filled()[before..];
+            if bytes.is_empty() && shared.eof != Eof::Reported {
+                return Poll::Pending;
+            }
             let goaway = shared.pings.on_received(bytes, self.streams.load(Ordering::Relaxed));
             let requests = shared.pings.backlog.requests() - requests;
             shared.on_read(bytes.len() as u64 + requests * REQUEST_BYTES);
@@ -254,6 +276,10 @@ impl AsyncWrite for BufferedSocket {
     /// A no-op while HTTP is running: the buffer is sent at the end of the connection's poll.
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut shared = self.lock();
+        if shared.eof == Eof::HeldUntilFlush {
+            shared.eof = Eof::Reported;
+            context.waker().wake_by_ref();
+        }
         if shared.flush_enabled { shared.poll_send(context) } else { Poll::Ready(Ok(())) }
     }
 
