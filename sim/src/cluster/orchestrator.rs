@@ -190,7 +190,7 @@ impl Orchestrator {
             |id: &MemberId| self.ledger.slot_of(*id).is_some_and(|slot| index.0 <= applied_index(&self.machines[slot]));
         let in_use = if current.voters.difference(&lost).all(has_applied) { 1 } else { 2 };
         history.iter().rev().take(in_use).all(|(_, configuration)| {
-            let is_gone = |id: &&MemberId| lost.contains(id) || self.ledger.is_removed(**id);
+            let is_gone = |id: &&MemberId| lost.contains(id) || self.ledger.is_removed(**id) || self.has_lost_wal(**id);
             // A promotion may be in flight.
             let learners = configuration.learners.iter().filter(is_gone).count();
             let gone = configuration.voters.iter().filter(is_gone).count() + learners;
@@ -198,8 +198,17 @@ impl Orchestrator {
         })
     }
 
+    /// Such a member counts toward no quorum, and its repair needs one.
+    fn has_lost_wal(&self, id: MemberId) -> bool {
+        self.ledger.slot_of(id).is_some_and(|slot| {
+            let machine = self.machines[slot].lock();
+            machine.image.corruption.is_some() || machine.is_replacing_wal()
+        })
+    }
+
     fn lose_volume_if_tolerated(&self, slot: usize) {
         if !self.tolerates_loss(slot) || is_needed_for_repair(&self.machines, slot) {
+            self.machines[slot].lock().trace.log(|| "volume loss skipped".to_owned());
             return;
         }
         self.lose_volume(slot);

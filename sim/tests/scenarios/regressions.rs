@@ -165,6 +165,13 @@ fn store_faults_spare_the_only_current_copy() {
     replay("21917355472255", overrides, &[" is lost", "store fault skipped"]);
 }
 
+/// One member of three is killed while it replaces its WAL. With another volume lost, it would rightly wait forever.
+#[test]
+fn volume_losses_spare_the_quorum_that_a_wal_repair_needs() {
+    let events = ["m1 rot: BitFlip", "open /data/member/wal-corrupt", "m1 crash: Kill", "m2 volume loss skipped"];
+    replay("279161088771390", "cuts,power-cuts", &events);
+}
+
 /// A lost write brings back a row that an interrupted sweep had removed. The resumed sweep removes it again,
 /// and the store is then found corrupt and repaired.
 #[test]
