@@ -8,7 +8,7 @@ use prost::Message;
 use tokio::sync::Mutex;
 use tonic::{Code, Status};
 
-use super::cluster::Cluster;
+use super::cluster::{AUTHENTICATE, Cluster};
 use super::flags::Flags;
 use crate::state::Caller;
 
@@ -72,7 +72,7 @@ impl Account {
             let password = read_password(path).map_err(Status::internal)?;
             let request = pb::AuthenticateRequest { name: name.clone(), password };
             let pb::AuthenticateResponse { token, .. } =
-                self.cluster.call("/etcdserverpb.Auth/Authenticate", Caller::default(), request).await?;
+                self.cluster.call(AUTHENTICATE, Caller::default(), request).await?;
             caller.token = Some(token.into());
         }
         Ok(caller.clone())

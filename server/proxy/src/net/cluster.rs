@@ -1,4 +1,4 @@
-//! Calls to the cluster, within the namespace. Only reads and lease renewals are retried.
+//! Calls to the cluster, within the namespace. Only reads, logins and lease renewals are retried.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,6 +24,7 @@ use crate::state::{Caller, Epoch};
 pub(super) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 pub(super) const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 pub(super) const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";
+pub(super) const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 const RETRIES: usize = 2;
 const IDLE_STREAMS_MAX: usize = 64;
 const IDLE_TIMEOUT: Duration = Duration::from_millis(500);

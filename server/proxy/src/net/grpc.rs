@@ -22,7 +22,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Code, Status};
 
 use super::account::Account;
-use super::cluster::{Cluster, KEEP_ALIVE, MEMBER_LIST, WATCH};
+use super::cluster::{AUTHENTICATE, Cluster, KEEP_ALIVE, MEMBER_LIST, WATCH};
 use super::flags::Flags;
 use super::pool::{RANGE, TXN};
 use super::registry::Registry;
@@ -249,6 +249,8 @@ impl Server {
             MEMBER_LIST if !self.registry.address.is_empty() => {
                 framed(&[self.registry.member_list(&self.account).await.encode_to_vec().into()])
             }
+            // Clients log in before they resume a watch or keep-alive stream, without a deadline.
+            AUTHENTICATE => framed(&[self.cluster.fetch(path, &caller, message).await?]),
             _ => {
                 let responses = self.cluster.forward(path, &caller, message).await?;
                 responses.map_ok(|message| framed(&[message])).try_flatten().boxed()

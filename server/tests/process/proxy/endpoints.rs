@@ -88,6 +88,22 @@ async fn auto_sync_and_registration_log_in_but_clients_stay_anonymous() {
     assert_eq!(denied.message(), "etcdserver: user name is empty");
 }
 
+#[tokio::test]
+async fn login_fails_over_from_a_frozen_member() {
+    let members = [Server::member(&[]).await, Server::member(&[]).await];
+    let proxy = Server::proxy(&members.each_ref().map(Server::address).join(","), &[]).await;
+    for member in &members {
+        proxy.test_dir.wait_for_log(&format!(r#"{}","healthy":true"#, member.address())).await;
+    }
+    members[0].process.pause();
+    // Round-robin sends one of these to the frozen member, before its health check fails.
+    let mut client = pb::auth_client::AuthClient::new(proxy.channel.clone());
+    for _ in 0..2 {
+        let status = client.authenticate(pb::AuthenticateRequest::default()).await.unwrap_err();
+        assert_eq!(status.message(), "etcdserver: authentication is not enabled");
+    }
+}
+
 /// Starts a member that responds only to these methods.
 async fn member_that_serves(methods: &'static [&str]) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
