@@ -167,6 +167,9 @@ fn connection_builder(
         .auto_date_header(false)
         .max_concurrent_streams(config.streams_max)
         .max_pending_accept_reset_streams(PENDING_RESET_STREAMS_MAX)
+        // h2 would close a connection after 1,024 DATA frames in its lifetime that crossed a response, such as a
+        // timeout. `BufferedSocket` bounds the queued resets instead.
+        .max_local_error_reset_streams(None)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .keep_alive_interval(Some(config.keepalive.interval))
@@ -274,12 +277,15 @@ where
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering};
+
     use axum::routing::any;
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
 
+    const DATA: u8 = 0;
     const HEADERS: u8 = 1;
     const RST_STREAM: u8 = 3;
     const SETTINGS: u8 = 4;
@@ -323,6 +329,10 @@ mod tests {
         let last = 2 * reset_count + 1;
         frame(&mut bytes, HEADERS, END_HEADERS | END_STREAM, last, GET);
         socket.write_all(&bytes).await.unwrap();
+        response_or_goaway(&mut socket, last).await
+    }
+
+    async fn response_or_goaway(socket: &mut (impl AsyncRead + Unpin), last: u32) -> u8 {
         loop {
             let mut head = [0; 9];
             socket.read_exact(&mut head).await.unwrap();
@@ -368,6 +378,43 @@ mod tests {
         assert_eq!(response_after_resets(0).await, HEADERS);
         assert_eq!(response_after_resets(1_000).await, HEADERS);
         assert_eq!(response_after_resets(10_000).await, HEADERS, "the limit on reads keeps few resets pending");
+    }
+
+    #[tokio::test]
+    async fn bodies_that_follow_their_responses_do_not_close_the_connection() {
+        let (mut socket, _close) = connect(Router::new()).await;
+        let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+        frame(&mut bytes, SETTINGS, 0, 0, &[]);
+        // This closes all lower streams, and h2 has no state for them, as after an early response.
+        frame(&mut bytes, HEADERS, END_HEADERS | END_STREAM, 4_001, GET);
+        (0..2_000).for_each(|number| frame(&mut bytes, DATA, END_STREAM, 2 * number + 1, b"late"));
+        frame(&mut bytes, HEADERS, END_HEADERS | END_STREAM, 4_003, GET);
+        socket.write_all(&bytes).await.unwrap();
+        assert_eq!(response_or_goaway(&mut socket, 4_003).await, HEADERS);
+    }
+
+    #[tokio::test]
+    async fn reading_pauses_until_the_client_reads_its_responses() {
+        const REQUESTS: u32 = 5_000;
+        static HANDLED: AtomicU32 = AtomicU32::new(0);
+        // Flow control does not apply to headers.
+        let router = Router::new().fallback(async || {
+            HANDLED.fetch_add(1, Ordering::Relaxed);
+            [("padding", "~".repeat(4_000))]
+        });
+        let (socket, _close) = connect(router).await;
+        let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+        frame(&mut bytes, SETTINGS, 0, 0, &[]);
+        (0..REQUESTS).for_each(|number| frame(&mut bytes, HEADERS, END_HEADERS | END_STREAM, 2 * number + 1, GET));
+        let (mut reader, mut writer) = tokio::io::split(socket);
+        tokio::spawn(async move { writer.write_all(&bytes).await });
+        // The server shares this thread, and reads about a thousand requests per turn.
+        for _ in 0..100 {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        assert!((1..REQUESTS).contains(&HANDLED.load(Ordering::Relaxed)), "{HANDLED:?} requests were handled");
+        let last = tokio::time::timeout(Duration::from_mins(2), response_or_goaway(&mut reader, 2 * REQUESTS - 1));
+        assert_eq!(last.await, Ok(HEADERS));
     }
 
     #[tokio::test]

@@ -184,8 +184,8 @@ impl FrameShedder {
     }
 }
 
-/// Rejects a request that h2 has read. The body is discarded first: h2 would otherwise reset the stream, and it
-/// closes a connection that keeps sending on such streams.
+/// Rejects a request that h2 has read. The body is discarded first: h2 would otherwise reset the stream, and
+/// again for each late frame.
 pub(super) async fn reject(mut body: impl hyper::body::Body + Unpin) -> Response<Body> {
     if let Ok(_permit) = DRAINS.try_acquire() {
         let _ = tokio::time::timeout(DRAIN_TIMEOUT, async { while let Some(Ok(_)) = body.frame().await {} }).await;

@@ -1,5 +1,6 @@
 //! Sockets and the protocols on top of them. Only [`sockets`] knows the underlying type of a connection.
 
+mod backpressure;
 pub(crate) mod channel;
 pub(crate) mod connection_limit;
 mod connection_set;

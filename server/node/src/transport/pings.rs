@@ -1,13 +1,14 @@
 //! Disconnects clients that ping too often, by grpc-go's keepalive enforcement rules (`--grpc-keepalive-min-time`).
 //!
 //! h2 acknowledges pings itself without reporting them, so this module tracks the frame headers on the socket. That
-//! also serves the member's own pings, which measure the [`Backlog`].
+//! also serves the member's own pings, which measure the [`Backlog`], and [`Backpressure`].
 
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use detcd_core::overload::backlog::{Backlog, Unread};
 
+use super::backpressure::Backpressure;
 use super::frames::{DATA, END_STREAM, FrameHead, FrameTracker, HEADERS, PREFACE, RST_STREAM, frame};
 
 const PING: u8 = 6;
@@ -40,6 +41,7 @@ pub(super) struct PingEnforcer {
     /// Whether headers or data were sent to the client since its last ping.
     was_served: bool,
     pub(super) backlog: Backlog,
+    pub(super) backpressure: Backpressure,
     opened: Instant,
 }
 
@@ -57,6 +59,7 @@ impl PingEnforcer {
             strikes: 0,
             was_served: false,
             backlog: Backlog::default(),
+            backpressure: Backpressure::default(),
             opened: Instant::now(),
         }
     }
@@ -74,19 +77,22 @@ impl PingEnforcer {
         self.preface?;
         let mut pings = 0;
         let mut last_stream = self.last_stream;
-        self.received.scan(bytes, |FrameHead { length, kind, flags, stream }| match kind {
-            DATA if flags & END_STREAM != 0 => self.backlog.on_upload_ended(stream),
-            DATA if UPLOAD_FRAME_BYTES_MIN <= length => {
-                self.backlog.on_partial_upload(stream, || self.opened.elapsed())
+        self.received.scan(bytes, |FrameHead { length, kind, flags, stream }| {
+            self.backpressure.on_received();
+            match kind {
+                DATA if flags & END_STREAM != 0 => self.backlog.on_upload_ended(stream),
+                DATA if UPLOAD_FRAME_BYTES_MIN <= length => {
+                    self.backlog.on_partial_upload(stream, || self.opened.elapsed())
+                }
+                RST_STREAM => self.backlog.on_upload_ended(stream),
+                PING if flags & ACK == 0 => pings += 1,
+                PING => self.backlog.on_ping_acknowledged(),
+                HEADERS => {
+                    last_stream = last_stream.max(stream);
+                    self.backlog.on_request();
+                }
+                _ => {}
             }
-            RST_STREAM => self.backlog.on_upload_ended(stream),
-            PING if flags & ACK == 0 => pings += 1,
-            PING => self.backlog.on_ping_acknowledged(),
-            HEADERS => {
-                last_stream = last_stream.max(stream);
-                self.backlog.on_request();
-            }
-            _ => {}
         });
         self.last_stream = last_stream;
         (0..pings).for_each(|_| self.on_ping(streams, Instant::now()));
@@ -115,7 +121,8 @@ impl PingEnforcer {
     /// Inspects bytes sent to the client.
     pub(super) fn on_sent(&mut self, bytes: &[u8]) {
         if self.preface.is_some() {
-            self.sent.scan(bytes, |FrameHead { kind, stream, .. }| {
+            self.sent.scan(bytes, |head @ FrameHead { kind, stream, .. }| {
+                self.backpressure.on_sent(head);
                 self.was_served |= matches!(kind, DATA | HEADERS);
                 if kind == HEADERS {
                     self.backlog.on_upload_ended(stream);

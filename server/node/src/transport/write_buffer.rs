@@ -112,13 +112,13 @@ impl BufferedSocket {
         self.lock().inserted.extend(frames);
     }
 
-    /// Ends a poll. Returns whether reading had reached its limit, in which case no wakeup is registered for it.
+    /// Ends a poll. Returns whether reading had stopped and may continue. No wakeup is registered for that.
     pub(crate) fn resume_reading(&self) -> bool {
         let mut shared = self.lock();
         let has_input = std::mem::take(&mut shared.read_bytes) >= shared.read_bytes_max;
         shared.read_bytes_max =
             if shared.pings.on_turn_ended(has_input) { STARVED_READ_BYTES_MAX } else { READ_BYTES_MAX };
-        has_input
+        shared.pings.backpressure.on_turn_ended() || has_input
     }
 
     /// Shedding is cheap. At the pace of the connections that are served, this one would never clear its backlog.
@@ -174,6 +174,31 @@ impl Shared {
         }
     }
 
+    fn poll_write(&mut self, context: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        let bytes: usize = slices.iter().map(|slice| slice.len()).sum();
+        if BUFFER_BYTES_MAX < self.buffer.len() + bytes {
+            ready!(self.poll_send(context))?;
+        }
+        if BUFFER_BYTES_MAX < bytes {
+            let written = ready!(Pin::new(&mut self.socket).poll_write_vectored(context, slices))?;
+            let mut remaining = written;
+            for slice in slices {
+                let part = remaining.min(slice.len());
+                self.pings.on_sent(&slice[..part]);
+                remaining -= part;
+            }
+            return Poll::Ready(Ok(written));
+        }
+        // A large write is usually followed by more, and doubling would copy them all.
+        let additional = if BUFFER_BYTES_MAX / 8 < bytes { BUFFER_BYTES_MAX - self.buffer.len() } else { bytes };
+        self.buffer.reserve(additional);
+        for slice in slices {
+            self.pings.on_sent(slice);
+            self.buffer.extend_from_slice(slice);
+        }
+        Poll::Ready(Ok(bytes))
+    }
+
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
             if self.buffer.len() < BUFFER_BYTES_MAX && !self.goaway_sent && self.pings.is_between_sent_frames() {
@@ -200,7 +225,8 @@ impl AsyncRead for BufferedSocket {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, read_buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let mut shared = self.lock();
         if !shared.goaway_sent {
-            if shared.read_bytes_max <= shared.read_bytes && !shared.flush_enabled {
+            let is_paused = shared.read_bytes_max <= shared.read_bytes || shared.pings.backpressure.is_paused();
+            if is_paused && !shared.flush_enabled {
                 return Poll::Pending;
             }
             if BUFFER_BYTES_MAX < shared.inserted.len() {
@@ -245,28 +271,9 @@ impl AsyncWrite for BufferedSocket {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let mut shared = self.lock();
-        let bytes: usize = slices.iter().map(|slice| slice.len()).sum();
-        if BUFFER_BYTES_MAX < shared.buffer.len() + bytes {
-            ready!(shared.poll_send(context))?;
-        }
-        if BUFFER_BYTES_MAX < bytes {
-            let written = ready!(Pin::new(&mut shared.socket).poll_write_vectored(context, slices))?;
-            let mut remaining = written;
-            for slice in slices {
-                let part = remaining.min(slice.len());
-                shared.pings.on_sent(&slice[..part]);
-                remaining -= part;
-            }
-            return Poll::Ready(Ok(written));
-        }
-        // A large write is usually followed by more, and doubling would copy them all.
-        let additional = if BUFFER_BYTES_MAX / 8 < bytes { BUFFER_BYTES_MAX - shared.buffer.len() } else { bytes };
-        shared.buffer.reserve(additional);
-        for slice in slices {
-            shared.pings.on_sent(slice);
-            shared.buffer.extend_from_slice(slice);
-        }
-        Poll::Ready(Ok(bytes))
+        let result = shared.poll_write(context, slices);
+        shared.pings.backpressure.set_write_blocked(result.is_pending());
+        result
     }
 
     fn is_write_vectored(&self) -> bool {
