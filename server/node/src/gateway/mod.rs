@@ -15,7 +15,7 @@ mod metered_socket;
 mod requests;
 mod responses;
 mod routes;
-mod status;
+pub(crate) mod status;
 mod websocket;
 
 use std::net::SocketAddr;
