@@ -11,6 +11,13 @@ import (
 // outageLimit is the time for which a member of a healthy quorum may fail to serve. It includes its own restart.
 const outageLimit = 15 * time.Second
 
+const (
+	probeTimeout = 3 * time.Second
+	// Load shedding lets a write take three times its base latency, and a read waits for it. On a follower with
+	// 200 ms round trips, they add up to about probeTimeout.
+	overloadProbeTimeout = 2 * probeTimeout
+)
+
 // health tracks the injected faults of a server, not its observed state.
 type health struct {
 	mutex  sync.Mutex
@@ -48,7 +55,13 @@ func (r *run) healthyQuorum(period time.Duration) []*server {
 func (r *run) startProbes() {
 	for _, s := range r.servers() {
 		served := time.Now()
-		r.repeat(300*ms, 3*time.Second, func(ctx context.Context) {
+		r.repeat(300*ms, overloadProbeTimeout, func(ctx context.Context) {
+			timeout := probeTimeout
+			if r.isOverloaded.Load() {
+				timeout = overloadProbeTimeout
+			}
+			ctx, cancel := context.WithTimeout(ctx, timeout)
+			defer cancel()
 			quorum, outage := r.healthyQuorum(outageLimit), time.Since(served)
 			err := r.probe(ctx, s)
 			if err == nil {
@@ -56,7 +69,7 @@ func (r *run) startProbes() {
 					r.log("%s serves again after %v", s, outage.Round(time.Second))
 				}
 			}
-			if quorum == nil || r.healthyQuorum(outageLimit) == nil || s.isDamaged.Load() || !s.health.hasLasted(outageLimit+3*time.Second) {
+			if quorum == nil || r.healthyQuorum(outageLimit) == nil || s.isDamaged.Load() || !s.health.hasLasted(outageLimit+timeout) {
 				return
 			}
 			r.count("probes of a healthy quorum")

@@ -30,6 +30,8 @@ func (i injection) overload() error {
 		"small writes": write(100), "large writes": write(20_000), "lists": clientv3.OpGet("/app/", clientv3.WithPrefix()),
 	}[kind]
 	i.note("with %s", kind)
+	i.isOverloaded.Store(true)
+	defer i.isOverloaded.Store(false)
 	var workers sync.WaitGroup
 	for range 1000 {
 		workers.Go(func() {

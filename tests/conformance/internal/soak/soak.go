@@ -59,8 +59,9 @@ type run struct {
 	root        *client
 	history     *history.History
 	// health is impaired by the faults that may stop the whole cluster.
-	health health
-	values atomic.Int64
+	health       health
+	values       atomic.Int64
+	isOverloaded atomic.Bool
 	// lastLeaseLoss is in Unix seconds.
 	lastLeaseLoss atomic.Int64
 
