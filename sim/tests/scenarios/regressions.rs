@@ -192,3 +192,10 @@ fn bootstrap_restarts_after_a_scale_up_and_a_lost_volume() {
         &["scale from 3 to 5", wal_created, "m0 replaced", wal_created, "leads in term"],
     );
 }
+
+/// The leader's store is corrupt, and its longest-connected peer has just lost power. Leases must still expire.
+#[test]
+fn halted_leader_does_not_wait_for_a_dead_transferee() {
+    let events = ["m0 crash: PowerCut", "member 1 leads", "m1 store fault", "member 2 leads", "m1 news: Restarting"];
+    replay("132870949013733", "calm=2,cuts,weather,power-cuts,rot,trouble=12", &events);
+}

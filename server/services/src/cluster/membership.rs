@@ -185,20 +185,17 @@ impl<'a, B: Backend> Members<'a, B> {
         Ok(())
     }
 
-    /// Transfers leadership to the longest-connected voter before shutdown. Best effort, bounded by the request
-    /// timeout.
+    /// Transfers leadership before shutdown, preferably to the longest-connected voter. Best effort, bounded by the
+    /// request timeout.
     pub async fn transfer_leadership_on_shutdown(&self) {
         let local_id = self.member.identity().member;
-        if self.member.driver().state().leader() != Some(local_id) {
+        if self.member.driver().state().leader() != Some(local_id) || self.next_transferee(&[]).is_none() {
             return;
         }
-        let others = reconfig::voters(&self.member.store().membership()).into_iter().filter(|&id| id != local_id);
-        let connected = others.filter_map(|id| Some((self.member.transport().active_since(id)?, id)));
-        let Some((_, transferee)) = connected.min() else { return };
         let result = tokio::select! {
             biased;
-            result = tokio::time::timeout(self.member.limits().timeout, self.move_leader(&Administrator::MEMBER, transferee)) => result.map(|result| result.map(|()| transferee)),
             () = self.leadership_lost() => Ok(self.current_leader()),
+            result = tokio::time::timeout(self.member.limits().timeout, self.try_transferees()) => result.map(Err),
         };
         match result {
             Ok(Ok(transferee)) => {
@@ -209,16 +206,47 @@ impl<'a, B: Backend> Members<'a, B> {
         }
     }
 
+    /// Tries each candidate once, because a dead peer counts as connected for seconds. Returns only to give up.
+    async fn try_transferees(&self) -> Status {
+        Leases::new(self.member).checkpoint_leases().await;
+        let (driver, mut tried) = (self.member.driver(), Vec::new());
+        while !driver.is_closed() {
+            if driver.state().leader() == Some(self.member.identity().member) {
+                if let Some(transferee) = self.next_transferee(&tried) {
+                    tried.push(transferee);
+                    if let Err(reason) = driver.transfer(transferee).await {
+                        return status::from_propose_error(reason);
+                    }
+                } else if driver.state().store_health().is_halted() {
+                    // A halted leader neither renews nor expires leases, so an election is better than waiting.
+                    return Refused::Timeout.into();
+                }
+            }
+            // Raft aborts a transfer after this time.
+            tokio::time::sleep(self.election_timeout()).await;
+        }
+        Refused::Stopped.into()
+    }
+
+    fn next_transferee(&self, tried: &[MemberId]) -> Option<MemberId> {
+        let voters = reconfig::voters(&self.member.store().membership()).into_iter();
+        let others = voters.filter(|id| *id != self.member.identity().member && !tried.contains(id));
+        others.filter_map(|id| Some((self.member.transport().active_since(id)?, id))).min().map(|(_, id)| id)
+    }
+
+    fn election_timeout(&self) -> Duration {
+        Duration::from_millis(self.member.store().lease_settings().lessor_config.extension)
+    }
+
     /// Waits until another member is the leader, or there has been no leader for an election timeout. In the latter
     /// case no member is left to take over.
     async fn leadership_lost(&self) {
-        let election_timeout = Duration::from_millis(self.member.store().lease_settings().lessor_config.extension);
         let mut last_led = Instant::now();
         loop {
             match self.member.driver().state().leader() {
                 Some(leader) if leader == self.member.identity().member => last_led = Instant::now(),
                 Some(_) => return,
-                None if election_timeout <= last_led.elapsed() => return,
+                None if self.election_timeout() <= last_led.elapsed() => return,
                 None => {}
             }
             tokio::time::sleep(RETRY_INTERVAL).await;

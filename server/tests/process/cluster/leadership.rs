@@ -40,6 +40,22 @@ async fn leadership_is_transferred_on_request_and_on_sigterm() {
     load.check(&cluster).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shutdown_tries_another_transferee_if_the_first_hangs() {
+    let mut cluster = Cluster::start(3).await;
+    let leader = cluster.leader().await;
+    let (longest_connected, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.nodes[other].signal(Signal::SIGTERM);
+    cluster.nodes[other].wait_for_exit();
+    cluster.nodes[other].start().await;
+    cluster.nodes[longest_connected].pause();
+    cluster.nodes[other].put("k", "v").await;
+    cluster.nodes[leader].signal(Signal::SIGTERM);
+    cluster.nodes[leader].wait_for_exit();
+    let log = cluster.nodes[leader].test_dir.log();
+    assert!(log.contains("leadership transfer finished"), "{log}");
+}
+
 /// This happens when all members get SIGTERM at the same time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shutdown_stops_waiting_for_transfer_once_leadership_is_lost() {
