@@ -15,7 +15,7 @@ mod metered_socket;
 mod requests;
 mod responses;
 mod routes;
-pub(crate) mod status;
+mod status;
 mod websocket;
 
 use std::net::SocketAddr;

@@ -46,10 +46,6 @@ pub(super) fn error_response(status: &Status) -> Response<Body> {
     response
 }
 
-pub(crate) fn cancelled() -> Response<Body> {
-    error_response(&Status::cancelled("context canceled"))
-}
-
 /// The HTTP response for a stream that failed before its first message.
 pub(super) fn stream_error_response(status: &Status) -> Response<Body> {
     json_response(status, error_line(status))

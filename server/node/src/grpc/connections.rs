@@ -221,7 +221,7 @@ async fn serve_connection(
         }
         // An RPC can wait in the listen backlog for the whole startup. Once abandoned, it could overwrite its retry.
         if was_closed && !request.method().is_safe() {
-            return async { Ok(crate::gateway::status::cancelled()) }.boxed().right_future().left_future();
+            return async { Ok(half_close::cancelled()) }.boxed().right_future().left_future();
         }
         let is_http1 = request.version() < Version::HTTP_2;
         let mut request = request.map(|body| if is_http1 { header_meter.on_request(body) } else { Body::new(body) });

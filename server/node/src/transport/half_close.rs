@@ -3,10 +3,20 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use axum::body::Body;
+use axum::http::{Response, StatusCode};
+
 use super::write_buffer::BufferedSocket;
 
 /// After this time, EOF cancels a request again. Otherwise, abandoned probes and profiles would accumulate.
 const EOF_DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// Has the status of a cancelled request in etcd's gateway.
+pub(crate) fn cancelled() -> Response<Body> {
+    let mut response = Response::new(Body::from(r#"{"code":1,"message":"context canceled"}"#));
+    *response.status_mut() = StatusCode::from_u16(499).expect("499 is a valid status");
+    response
+}
 
 /// Lets an HTTP/1 request finish despite EOF, on which hyper would cancel it. `nc` half-closes after its request.
 pub(crate) fn respond_before_eof<F: Future>(socket: BufferedSocket, response: F) -> impl Future<Output = F::Output> {
