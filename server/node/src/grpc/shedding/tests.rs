@@ -68,7 +68,11 @@ async fn accept(frames: Vec<u8>, read_bytes: usize, host: OddTimeouts) -> BTreeM
     let (mut client, server) = tokio::io::duplex(read_bytes);
     let _client = tokio::spawn(async move { (client.write_all(&sent).await, client) });
     let socket = tokio::io::join(FilteredInput::new(server, Some(FrameShedder::new(host))), tokio::io::sink());
-    let handshake = h2::server::Builder::new().max_pending_accept_reset_streams(1_000).handshake::<_, &[u8]>(socket);
+    // No body is read here. By default, h2 allows 130 unread small frames; a member allows over 260,000.
+    let handshake = h2::server::Builder::new()
+        .data_frame_budget(1 << 20)
+        .max_pending_accept_reset_streams(1_000)
+        .handshake::<_, &[u8]>(socket);
     let (mut connection, mut seen, mut open) = (handshake.await.unwrap(), BTreeMap::new(), Vec::new());
     loop {
         let (request, responder) =
