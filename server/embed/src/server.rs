@@ -12,6 +12,10 @@ use tonic::transport::{Channel, Endpoint};
 use crate::config::Config;
 use crate::error::{Error, ErrorKind};
 
+/// The maximum, so that unread streams neither block the others nor make h2 close the connection. It does that once
+/// unread small frames, each counted as up to 256 bytes, exceed half of this window.
+const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
+
 /// A member that runs in this process.
 ///
 /// Dropping it [kills](Self::kill) the member, and blocks until its threads have exited.
@@ -82,7 +86,9 @@ impl Server {
     pub fn channel(&self) -> Channel {
         let connector = self.handle.connector();
         let connect = tower::service_fn(move |_| connector.clone().connect().map_ok(TokioIo::new));
-        Endpoint::from_static("http://localhost").connect_with_connector_lazy(connect)
+        Endpoint::from_static("http://localhost")
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .connect_with_connector_lazy(connect)
     }
 
     /// Waits until the member has stopped, and has released its ports and its data directory. Cancel safe.

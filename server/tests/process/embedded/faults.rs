@@ -6,14 +6,19 @@ use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use pb::watch_client::WatchClient;
+use tonic::transport::Channel;
 use tonic::{Code, Streaming};
 
 use super::{keys, put};
 
 async fn watch(server: &Server) -> Streaming<pb::WatchResponse> {
+    watch_on(server.channel()).await
+}
+
+async fn watch_on(channel: Channel) -> Streaming<pb::WatchResponse> {
     let create = pb::WatchCreateRequest { key: "a".into(), ..Default::default() };
     let request = pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) };
-    let mut stream = WatchClient::new(server.channel()).watch(tokio_stream::once(request)).await.unwrap().into_inner();
+    let mut stream = WatchClient::new(channel).watch(tokio_stream::once(request)).await.unwrap().into_inner();
     assert!(stream.message().await.unwrap().unwrap().created);
     stream
 }
@@ -117,5 +122,24 @@ async fn reset_clears_keys_leases_auth_and_nospace() {
             .await;
         assert!(read.is_err(), "an in-process client must not bypass authentication");
         cluster.reset().await.unwrap();
+    }
+}
+
+/// With its default window, h2 closes a connection that has about 13,000 unread small frames.
+#[tokio::test]
+async fn channel_stays_open_while_its_watches_are_not_read() {
+    let cluster = TestCluster::start(1).await.unwrap();
+    let channel = cluster.member(0).channel();
+    let streams = futures_util::future::join_all((0..200).map(|_| watch_on(channel.clone()))).await;
+    let mut pacer = watch_on(channel).await;
+    for _ in 0..150 {
+        put(cluster.member(0), "a").await.unwrap();
+        pacer.message().await.unwrap().unwrap();
+    }
+    for mut stream in streams {
+        let mut events = 0;
+        while events < 150 {
+            events += stream.message().await.unwrap().unwrap().events.len();
+        }
     }
 }
