@@ -111,13 +111,8 @@ async fn without_quorum_writes_time_out_and_serializable_reads_succeed() {
     cluster.leader().await;
     for node in &cluster.nodes {
         node.put("k", "after").await;
-        let mut read = node.kv().range(range(false)).await.map_err(code_and_message);
-        // The resumed leader can commit the put and still lose its leadership. etcd's client retries such a read too.
-        if read.as_ref().err() == Some(&leader_changed) {
-            eprintln!("retrying a read: {}", cluster.logs());
-            read = node.kv().range(range(false)).await.map_err(code_and_message);
-        }
-        assert_eq!(read.unwrap().into_inner().kvs[0].value, "after");
+        let read = node.kv().range(range(false)).await.unwrap_or_else(|status| panic!("{status}: {}", cluster.logs()));
+        assert_eq!(read.into_inner().kvs[0].value, "after");
     }
     cluster.wait_for_convergence().await;
 }
