@@ -80,6 +80,8 @@ impl Server {
     /// It is a socket pair, so it needs no port or certificate. RBAC applies as for any other client. It belongs to
     /// this `Server`, and does not reconnect to a restarted member.
     ///
+    /// Each unread stream buffers up to 2 MiB of responses, plus overhead per frame, outside the memory budget.
+    ///
     /// # Panics
     /// Outside a tokio runtime.
     #[must_use]
