@@ -9,7 +9,7 @@ use bytes::Bytes;
 use detcd_core::health::Vitals;
 use detcd_core::health::monitor::Handover;
 use detcd_core::ids::{Index, MemberId, Term, Ticket};
-use detcd_core::raft::{EntryKind, Refusal};
+use detcd_core::raft::{EntryKind, LogPosition, Refusal};
 use detcd_core::reply::{Rejected, Reply};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -69,6 +69,8 @@ pub enum Request {
     Vitals {
         responder: oneshot::Sender<Vitals>,
     },
+    /// A peer has applied this entry. See [`Raft::learn_commit`](detcd_core::raft::Raft::learn_commit).
+    LearnCommit(LogPosition),
     /// Give up leadership without a transfer.
     StepDown,
 }
@@ -285,6 +287,11 @@ impl DriverHandle {
     /// [`ProposeError`].
     pub async fn transfer(&self, to: MemberId) -> Result<(), ProposeError> {
         self.send_request(Request::Transfer { to }).await
+    }
+
+    /// Reports that a peer has applied the entry at `position`. Best effort: it is dropped if the urgent queue is full.
+    pub fn learn_commit(&self, position: LogPosition) {
+        self.try_send_urgent(Request::LearnCommit(position));
     }
 
     /// Shortens the current election timeout by `ticks`, unless there is a leader.

@@ -10,7 +10,7 @@
 use super::effect::{Effect, Effects};
 use super::replicate::SendWhen;
 use super::role::Role;
-use super::{Raft, quorum};
+use super::{LogPosition, Raft, quorum};
 use crate::ids::Index;
 use crate::mutants::mutated;
 
@@ -64,6 +64,24 @@ impl Raft {
         }
         self.broadcast_append(SendWhen::NewCommit, effects);
         true
+    }
+
+    /// Reports that the entry at `position` is committed, which the host has learned outside Raft. A member without a
+    /// leader that has this entry commits its log up to it, by the log matching property. Any other member does nothing.
+    ///
+    /// The position must come from a member of this cluster that has applied it. A wrong one breaks Raft's safety.
+    pub fn learn_commit(&mut self, position: LogPosition, effects: &mut Effects) {
+        let is_new = self.commit() < position.index && self.log.term_at(position.index) == Some(position.term);
+        if !is_new || self.leader().is_some() || self.log_lost.is_some() {
+            return;
+        }
+        let term = self.term();
+        // The entries may change the configuration, and a candidate must have applied every committed change.
+        if !matches!(self.role, Role::Follower(_)) {
+            self.become_follower(term, None, effects);
+        }
+        self.raise_commit(position.index);
+        self.finish_step((term, None), effects);
     }
 
     /// Raises the commit index. It never decreases.

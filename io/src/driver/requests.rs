@@ -64,6 +64,10 @@ impl<B: Backend> Driver<B> {
             Request::ConfirmLeadership { term, responder } => self.pending.add_read(responder, Some(term), now),
             Request::Progress { member, responder } => drop(responder.send(self.progress(member))),
             Request::Transfer { to } => self.step(Input::transfer_leader(to)),
+            Request::LearnCommit(position) => {
+                self.observer.on_step();
+                self.raft.learn_commit(position, &mut self.effects);
+            }
             Request::Vitals { responder } => drop(responder.send(self.vitals(now))),
             Request::StepDown if self.raft.is_leader() => self.yield_leadership(),
             Request::StepDown => {}

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use detcd_core::ids::Index;
+use detcd_core::ids::{Index, Term};
 use detcd_core::membership::Membership;
 use detcd_core::raft::snapshot::Snapshot;
 use futures_util::future::join_all;
@@ -35,6 +35,16 @@ pub struct FetchRequest {
     pub requester: Metadata,
     /// The requester's WAL starts here, so an older store is useless.
     pub applied_min: Index,
+    /// The term of that entry, if the requester has applied it. The peer may not know that it is committed.
+    pub applied_term: Option<Term>,
+}
+
+impl FetchRequest {
+    /// A request that any store satisfies.
+    #[must_use]
+    pub const fn new(requester: Metadata) -> Self {
+        Self { requester, applied_min: Index::ZERO, applied_term: None }
+    }
 }
 
 /// Why a peer does not send its store.

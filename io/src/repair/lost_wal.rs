@@ -174,7 +174,7 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         };
         // On a full disk, the fetch deletes the store, whose applied index may be the only proof of the damage.
         marker::write_wal(disk, &config.paths).await?;
-        let request = FetchRequest { requester: owner, applied_min: barrier.applied };
+        let request = FetchRequest { applied_min: barrier.applied, ..FetchRequest::new(owner) };
         let copy = fetch(disk, &config.paths, open, source, url, request).await?;
         let hard_state = barrier.admit(copy.snapshot.mark, past).expect("the fetch checks the applied index");
         Ok((copy, hard_state))

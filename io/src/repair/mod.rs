@@ -214,7 +214,8 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
     /// Asks each peer once. Returns whether one has provided a store.
     async fn replace_store_from_peer(&self, log: &Log, urls: &[String]) -> Result<bool, BootError> {
         let Self { disk, config, open, source, .. } = *self;
-        let request = FetchRequest { requester: log.recovered.metadata, applied_min: log.base.index };
+        let LogPosition { index, term } = log.base;
+        let request = FetchRequest { requester: log.recovered.metadata, applied_min: index, applied_term: Some(term) };
         let urls = &responsive_first(urls, |url| source.state(url, request.requester, StateRequest::Current)).await;
         let attempt = |url| fetch::fetch(disk, &config.paths, open, source, url, request);
         let (from, copy) = match try_peers(urls, attempt).await? {

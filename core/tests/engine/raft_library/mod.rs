@@ -2,4 +2,5 @@
 
 mod harness;
 mod host;
+mod learn_commit;
 mod transfer;

@@ -16,7 +16,7 @@ use axum::routing::get;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use detcd_core::ids::Index;
+use detcd_core::ids::{Index, Term};
 use detcd_io::boot::url::Url;
 use detcd_io::copier::StoreCopy;
 use detcd_io::repair::{FetchError, FetchRequest, PeerState, StateRequest};
@@ -44,6 +44,8 @@ const ROW_PATH: &str = "/members/row";
 const STATE_PATH: &str = "/members/raft-state";
 const TOKEN: HeaderName = HeaderName::from_static("x-detcd-repair-token");
 const APPLIED_MIN: HeaderName = HeaderName::from_static("x-detcd-applied-min");
+/// Optional: an earlier detcd neither sends nor reads it.
+const APPLIED_TERM: HeaderName = HeaderName::from_static("x-detcd-applied-term");
 /// The sender confirms the token, commits its store and may wait for other copies before it responds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Chunks buffered between the network and the store.
@@ -71,7 +73,7 @@ pub(crate) async fn state(
     request: StateRequest,
 ) -> Result<PeerState, FetchError> {
     let method = if request == StateRequest::AfterBarrier { Method::POST } else { Method::GET };
-    let request = FetchRequest { requester, applied_min: Index::ZERO };
+    let request = FetchRequest::new(requester);
     let (response, _connection) = send(dialer, tokens, url, method, STATE_PATH, request).await?;
     serde_json::from_slice(&read_body(response).await.map_err(unavailable)?).map_err(unavailable)
 }
@@ -85,7 +87,7 @@ pub(super) async fn row(
     key: &[u8],
 ) -> Result<Option<Bytes>, FetchError> {
     let path = format!("{ROW_PATH}?{}", URL_SAFE_NO_PAD.encode(key));
-    let request = FetchRequest { requester, applied_min: Index::ZERO };
+    let request = FetchRequest::new(requester);
     let (response, _connection) = match send(dialer, tokens, url, Method::GET, &path, request).await {
         Err(FetchError::Unsupported) if serves_stores(dialer, url).await == Some(true) => return Ok(None),
         result => result?,
@@ -108,18 +110,21 @@ async fn send(
     url: &str,
     method: Method,
     path: &str,
-    FetchRequest { requester, applied_min }: FetchRequest,
+    FetchRequest { requester, applied_min, applied_term }: FetchRequest,
 ) -> Result<(Response<Incoming>, Connection), FetchError> {
     let url = Url::parse(url).map_err(unavailable)?;
     let mut connection = Connection::open(dialer, &url).await.map_err(unavailable)?;
     let token = tokens.issue(url, format!("{method} {path}")).map_err(unavailable)?;
-    let request = Request::builder()
+    let mut request = Request::builder()
         .method(method)
         .uri(path)
         .header(headers::CLUSTER, headers::id_value(requester.cluster))
         .header(headers::FROM, headers::id_value(requester.member.0))
         .header(APPLIED_MIN, applied_min.0)
         .header(TOKEN, &token.text);
+    if let Some(term) = applied_term {
+        request = request.header(APPLIED_TERM, term.0);
+    }
     let request = request.body(full_body(Bytes::new())).map_err(unavailable)?;
     let response = connection.send(request, RESPONSE_TIMEOUT).await.map_err(unavailable)?;
     match response.status() {
@@ -228,8 +233,9 @@ fn parse_request(map: &HeaderMap) -> Option<(FetchRequest, &str)> {
     let id = |name| headers::text(map, &name).and_then(headers::parse_id);
     let requester = Metadata { member: id(headers::FROM)?, cluster: id(headers::CLUSTER)?.0 };
     let applied_min = Index(headers::text(map, &APPLIED_MIN)?.parse().ok()?);
+    let applied_term = headers::text(map, &APPLIED_TERM).and_then(|text| text.parse().ok()).map(Term);
     let token = headers::text(map, &TOKEN).filter(|token| token.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
-    Some((FetchRequest { requester, applied_min }, token))
+    Some((FetchRequest { requester, applied_min, applied_term }, token))
 }
 
 async fn is_confirmed(dialer: &Dialer, urls: &[String], confirmation: impl Fn() -> Builder) -> bool {

@@ -1,6 +1,7 @@
 //! Provides this member's store and Raft state to a peer that is repairing itself. See [`detcd_io::repair`].
 
 use bytes::Bytes;
+use detcd_core::raft::LogPosition;
 use detcd_io::codec::entry::Field;
 use detcd_io::copier::StoreCopy;
 use detcd_io::repair::{FetchError, FetchRequest, PeerState, StateRequest};
@@ -69,6 +70,10 @@ pub async fn open<B: Backend>(member: &ServerContext<B>, request: FetchRequest) 
         return Err(unavailable("its store has no checksums yet"));
     }
     if member.store().applied().index < request.applied_min {
+        // The quorum may depend on the requester, and then no leader can report the commit. The requester retries.
+        if let Some(term) = request.applied_term {
+            member.driver().learn_commit(LogPosition::new(request.applied_min, term));
+        }
         return Err(unavailable("its store is too far behind"));
     }
     match tokio::time::timeout(member.limits().timeout, member.driver().flush()).await {

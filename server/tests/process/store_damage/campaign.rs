@@ -86,7 +86,7 @@ async fn fill(test_dir: &TestDir) -> (Expected, Vec<Vec<u8>>) {
     (Expected::read(&channel(test_dir), compacted, revision).await, earlier)
 }
 
-fn copy_dir(from: &Path, to: &Path) {
+pub(super) fn copy_dir(from: &Path, to: &Path) {
     let _ = std::fs::remove_dir_all(to);
     assert!(Command::new("cp").args(["-a", "--sparse=always"]).args([from, to]).status().unwrap().success());
 }

@@ -1,9 +1,12 @@
 //! A corrupt key in the store of a cluster member.
 
+use std::process::Command;
+
 use detcd_proto::etcdserverpb as pb;
 use nix::sys::signal::Signal;
 use tonic::{Code, Status};
 
+use super::campaign::copy_dir;
 use super::{SHORT_WAL, replace_in_store, store_file};
 use crate::cluster::{Cluster, Node};
 
@@ -82,6 +85,49 @@ async fn corrupt_members_wait_for_the_only_good_one() {
     for node in &mut cluster.nodes[..2] {
         assert_repaired(node, 1).await;
     }
+}
+
+/// A power cut can lose the commit index, and the other member of two cannot vote before it is repaired.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repair_finishes_if_the_only_peer_has_lost_its_commit_index() {
+    // The leader must not step down while its follower is paused.
+    let mut cluster = Cluster::start_with_flags(2, &["--snapshot-count=1", "--election-timeout=5000"]).await;
+    let leader = cluster.leader().await;
+    let [intact, corrupt] = cluster.nodes.get_disjoint_mut([leader, 1 - leader]).unwrap();
+    corrupt.put("account", "balance=1000").await;
+    corrupt.pause();
+    // One of any two entries gets a snapshot record.
+    let keys = ["uncommitted-1", "uncommitted-2"];
+    for key in keys {
+        let (mut client, request) = (intact.kv(), pb::PutRequest { key: key.into(), ..Default::default() });
+        tokio::spawn(async move { client.put(request).await });
+    }
+    let (data_dir, image) = (intact.test_dir.data_dir(), intact.test_dir.directory.join("image"));
+    let wal = data_dir.join("member/wal");
+    intact.test_dir.wait_until("the puts are not in the WAL", || {
+        keys.iter().all(|key| Command::new("grep").args(["-rq", key]).arg(&wal).status().unwrap().success())
+    });
+    let committed = intact.status().await.unwrap().raft_index;
+    intact.pause();
+    copy_dir(&data_dir, &image);
+    intact.signal(Signal::SIGCONT);
+    corrupt.signal(Signal::SIGCONT);
+    let has_snapshot = |index| corrupt.test_dir.log().contains(&format!(r#""snapshot-index":{index}"#));
+    corrupt.test_dir.wait_until("no new snapshot", || (committed + 1..committed + 10).any(has_snapshot));
+    corrupt.kill();
+    intact.kill();
+
+    std::fs::remove_dir_all(&data_dir).unwrap();
+    std::fs::rename(&image, &data_dir).unwrap();
+    replace_in_store(&corrupt.test_dir, "account", "Account");
+    for node in [&mut *intact, &mut *corrupt] {
+        node.test_dir.add_args(&["--election-timeout=1000"]);
+        node.spawn();
+    }
+    assert_repaired(corrupt, 1).await;
+    assert!(corrupt.test_dir.log().contains("its store is too far behind"), "{}", corrupt.test_dir.log());
+    intact.wait_until_serving().await;
+    cluster.wait_for_convergence().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
