@@ -53,6 +53,8 @@ struct Inner {
     members: BTreeMap<MemberId, MemberState>,
     /// Persisted votes, by voter and term.
     votes: BTreeMap<(MemberId, Term), MemberId>,
+    /// The highest index that each member has acknowledged in each term.
+    acknowledged: BTreeMap<(MemberId, Term), Index>,
     membership: MembershipModel,
     /// The digest and entry at every position, recorded before the entry reached a WAL, because members evict entries
     /// from memory.
@@ -197,6 +199,7 @@ impl ConsensusLedger {
         Inner {
             members: BTreeMap::new(),
             votes: BTreeMap::new(),
+            acknowledged: BTreeMap::new(),
             membership: MembershipModel::default(),
             digests: BTreeMap::new(),
             leaderships: Vec::new(),
@@ -320,9 +323,15 @@ impl Inner {
         });
     }
 
-    /// Whether `member` has persisted the entire log of `other`.
+    /// Whether `member` has persisted the entire log of the leader `other`.
     fn has_log_of(&self, member: MemberId, other: &MemberState) -> bool {
         let last = other.last_index();
+        // A later leader may have replaced the entries since. `other` cannot know that, and the member ignores it.
+        if self.members.get(&member).is_some_and(|state| other.term < state.term)
+            && self.acknowledged.get(&(member, other.term)).is_some_and(|index| last <= *index)
+        {
+            return true;
+        }
         let last_digest = other.log.back().map(|(_, digest)| *digest);
         let digest =
             last_digest.or_else(|| self.digests.get(&other.base).map(|(digest, _)| *digest)).unwrap_or_default();
@@ -347,6 +356,8 @@ impl Inner {
                 format!("says that it has {index}, and only {} is on its disk", state.persisted)
             }
             Message::AppendAccepted { term, index } if Index::ZERO < *index => {
+                let acknowledged = self.acknowledged.entry((from, *term)).or_default();
+                *acknowledged = (*index).max(*acknowledged);
                 if let Some(in_sync) = &mut self.in_sync {
                     in_sync.insert((from, *term));
                 }
@@ -584,5 +595,35 @@ impl MemberState {
     /// Whether the member has persisted the log up to `index` with this digest.
     fn has_persisted(&self, index: Index, digest: u64) -> bool {
         index <= self.persisted && (index <= self.base.index || self.digest_at(index) == Some(digest))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::TraceOutput;
+
+    /// The transferee acknowledges `acknowledged` of the leader's two entries, and then holds another second entry.
+    fn accepts_timeout_now(acknowledged: u64, transferee_term: u64) -> bool {
+        let (leader, transferee, term) = (MemberId(1), MemberId(2), Term(6));
+        let state = |term, last_digest| MemberState {
+            log: [(Term(6), 1), (term, last_digest)].into(),
+            persisted: Index(2),
+            term,
+            ..MemberState::default()
+        };
+        let mut inner = ConsensusLedger::empty(Trace::new(TraceOutput::Discard));
+        inner.members.insert(leader, MemberState { leader_term: Some(term), ..state(term, 2) });
+        inner.members.insert(transferee, state(Term(transferee_term), 3));
+        let acknowledgement = Message::AppendAccepted { term, index: Index(acknowledged) };
+        assert_eq!(inner.check_message(transferee, leader, &acknowledgement), None);
+        inner.check_message(leader, transferee, &Message::TimeoutNow { term }).is_none()
+    }
+
+    #[test]
+    fn transferee_may_lack_only_entries_that_it_acknowledged_before_a_later_term() {
+        assert!(accepts_timeout_now(2, 7));
+        assert!(!accepts_timeout_now(1, 7));
+        assert!(!accepts_timeout_now(2, 6));
     }
 }
