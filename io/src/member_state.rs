@@ -1,5 +1,6 @@
 //! The state of a running member. The driver writes most of it, and any task may read it at any time.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -53,6 +54,8 @@ struct LeaderState {
     /// When it was last elected.
     since: Mutex<Option<Instant>>,
     changed: Notify,
+    /// When each follower last sent a message in this term.
+    responses: Mutex<BTreeMap<MemberId, Instant>>,
 }
 
 /// etcd's names for the roles, follower first.
@@ -149,6 +152,17 @@ impl MemberState {
         self.is_installing.load(Ordering::Relaxed)
     }
 
+    /// On a leader, for how long `follower` has sent nothing, counted from the election at the earliest.
+    pub fn silence(&self, follower: MemberId) -> Duration {
+        let responded = self.leading.responses.lock().unwrap_or_else(PoisonError::into_inner).get(&follower).copied();
+        let elected = *self.leading.since.lock().unwrap_or_else(PoisonError::into_inner);
+        responded.or(elected).map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
+    pub(crate) fn on_follower_message(&self, follower: MemberId) {
+        self.leading.responses.lock().unwrap_or_else(PoisonError::into_inner).insert(follower, Instant::now());
+    }
+
     pub(crate) fn update_raft(&self, raft: &Raft) {
         let term = raft.term().0;
         let raw_id = |id: Option<MemberId>| id.map_or(0, |id| id.0);
@@ -159,6 +173,7 @@ impl MemberState {
             if leader_term != 0 {
                 self.leading.last_term.store(leader_term, Ordering::Release);
                 *self.leading.since.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+                self.leading.responses.lock().unwrap_or_else(PoisonError::into_inner).clear();
             }
             self.leading.changed.notify_one();
         }

@@ -16,6 +16,9 @@ impl<B: Backend> Driver<B> {
     pub(super) fn receive(&mut self, from: MemberId, message: Message) -> Result<Received, Fault> {
         self.observer.on_step();
         self.timers.idle.on_message(&message);
+        if self.raft.is_leader() && self.raft.configuration().contains(from) {
+            self.handle.state().on_follower_message(from);
+        }
         self.timers.failover.on_message(&mut self.raft, from, &message, &mut self.effects);
         let resident = self.raft.log().resident_bytes();
         // A member that has lost its log exits, as in etcd.

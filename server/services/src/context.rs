@@ -323,6 +323,12 @@ impl<B: Backend> ServerContext<B> {
         join_all(peers.map(|peer| request(self.forward(), peer.peer_urls.clone())))
     }
 
+    /// On a leader, for how long `follower` has been silent, if that is longer than half an election timeout. A frozen
+    /// or powerless peer counts as connected for much longer.
+    pub(crate) fn unresponsive_for(&self, follower: MemberId) -> Option<Duration> {
+        Some(self.driver().state().silence(follower)).filter(|silence| self.limits().election_timeout() / 2 < *silence)
+    }
+
     #[must_use]
     pub fn auth(&self) -> &Authenticator {
         &self.inner.auth

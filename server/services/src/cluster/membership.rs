@@ -185,8 +185,8 @@ impl<'a, B: Backend> Members<'a, B> {
         Ok(())
     }
 
-    /// Transfers leadership before shutdown, preferably to the longest-connected voter. Best effort, bounded by the
-    /// request timeout.
+    /// Transfers leadership before shutdown, preferably to the longest-connected responsive voter. Best effort, bounded
+    /// by the request timeout.
     pub async fn transfer_leadership_on_shutdown(&self) {
         let local_id = self.member.identity().member;
         if self.member.driver().state().leader() != Some(local_id) || self.next_transferee(&[]).is_none() {
@@ -214,6 +214,7 @@ impl<'a, B: Backend> Members<'a, B> {
             if driver.state().leader() == Some(self.member.identity().member) {
                 if let Some(transferee) = self.next_transferee(&tried) {
                     tried.push(transferee);
+                    tracing::info!(to = %transferee, "leadership transfer starting");
                     if let Err(reason) = driver.transfer(transferee).await {
                         return status::from_propose_error(reason);
                     }
@@ -231,7 +232,8 @@ impl<'a, B: Backend> Members<'a, B> {
     fn next_transferee(&self, tried: &[MemberId]) -> Option<MemberId> {
         let voters = reconfig::voters(&self.member.store().membership()).into_iter();
         let others = voters.filter(|id| *id != self.member.identity().member && !tried.contains(id));
-        others.filter_map(|id| Some((self.member.transport().active_since(id)?, id))).min().map(|(_, id)| id)
+        let rank = |id| Some((self.member.unresponsive_for(id), self.member.transport().active_since(id)?, id));
+        others.filter_map(rank).min().map(|(.., id)| id)
     }
 
     fn election_timeout(&self) -> Duration {

@@ -221,6 +221,13 @@ impl<'a, B: Backend> Leases<'a, B> {
 
     /// Whether all other members report that they clear a lease's checkpoint before renewing it.
     async fn others_clear_checkpoints(&self) -> bool {
+        let membership = self.member.store().membership();
+        let mut peers = membership.iter().map(|peer| peer.id).filter(|id| *id != self.member.identity().member);
+        // Its check would only delay the transfer.
+        if let Some(peer) = peers.find(|id| self.member.unresponsive_for(*id).is_some()) {
+            tracing::info!(%peer, "skipped lease TTL checkpoint: peer is unresponsive");
+            return false;
+        }
         let check = self.member.query_peers(|client, urls| client.clears_checkpoints(urls));
         let responses = tokio::time::timeout(PEER_CHECK_TIMEOUT, check).await;
         let all_clear = responses.is_ok_and(|responses| responses.iter().all(|response| *response == Ok(true)));

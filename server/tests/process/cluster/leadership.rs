@@ -40,8 +40,8 @@ async fn leadership_is_transferred_on_request_and_on_sigterm() {
     load.check(&cluster).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn shutdown_tries_another_transferee_if_the_first_hangs() {
+/// Returns the leader and its other follower too.
+async fn start_with_longest_connected_follower_paused() -> (Cluster, usize, usize) {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let (longest_connected, other) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -49,11 +49,33 @@ async fn shutdown_tries_another_transferee_if_the_first_hangs() {
     cluster.nodes[other].wait_for_exit();
     cluster.nodes[other].start().await;
     cluster.nodes[longest_connected].pause();
+    (cluster, leader, other)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shutdown_tries_another_transferee_if_the_first_hangs() {
+    let (mut cluster, leader, other) = start_with_longest_connected_follower_paused().await;
     cluster.nodes[other].put("k", "v").await;
     cluster.nodes[leader].signal(Signal::SIGTERM);
     cluster.nodes[leader].wait_for_exit();
     let log = cluster.nodes[leader].test_dir.log();
     assert!(log.contains("leadership transfer finished"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shutdown_does_not_wait_for_an_unresponsive_follower() {
+    let (mut cluster, leader, other) = start_with_longest_connected_follower_paused().await;
+    // Longer than half an election timeout, but the paused member still counts as connected.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let mut leases = pb::lease_client::LeaseClient::new(cluster.nodes[other].channel.clone());
+    leases.lease_grant(pb::LeaseGrantRequest { ttl: 600, id: 0 }).await.unwrap();
+    let transferee = format!("{:x}", cluster.nodes[other].id().await);
+    cluster.nodes[leader].signal(Signal::SIGTERM);
+    cluster.nodes[leader].wait_for_exit();
+    let log = cluster.nodes[leader].test_dir.log();
+    assert!(log.contains("skipped lease TTL checkpoint: peer is unresponsive"), "{log}");
+    let first_attempt = log.lines().find(|line| line.contains("leadership transfer starting"));
+    assert!(first_attempt.is_some_and(|line| line.contains(&transferee)), "{log}");
 }
 
 /// This happens when all members get SIGTERM at the same time.
