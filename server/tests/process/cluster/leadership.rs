@@ -130,13 +130,16 @@ async fn without_quorum_writes_time_out_and_serializable_reads_succeed() {
     for other in others() {
         cluster.nodes[other].signal(Signal::SIGCONT);
     }
-    cluster.leader().await;
+    // The resumed leader can commit a put while another member already campaigns. Once every member has applied a put,
+    // and all of them the last one, no such campaign is left to interrupt a read.
     for node in &cluster.nodes {
         node.put("k", "after").await;
+    }
+    cluster.wait_for_convergence().await;
+    for node in &cluster.nodes {
         let read = node.kv().range(range(false)).await.unwrap_or_else(|status| panic!("{status}: {}", cluster.logs()));
         assert_eq!(read.into_inner().kvs[0].value, "after");
     }
-    cluster.wait_for_convergence().await;
 }
 
 /// The election timeout is longer than the test waits for a leader.
