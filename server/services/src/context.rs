@@ -326,7 +326,10 @@ impl<B: Backend> ServerContext<B> {
     /// On a leader, for how long `follower` has been silent, if that is longer than half an election timeout. A frozen
     /// or powerless peer counts as connected for much longer.
     pub(crate) fn unresponsive_for(&self, follower: MemberId) -> Option<Duration> {
-        Some(self.driver().state().silence(follower)).filter(|silence| self.limits().election_timeout() / 2 < *silence)
+        // A peer that has just restarted may not have had a heartbeat yet.
+        let connected_for = self.transport().active_since(follower).map_or(Duration::MAX, |since| since.elapsed());
+        let silence = self.driver().state().silence(follower).min(connected_for);
+        (self.limits().election_timeout() / 2 < silence).then_some(silence)
     }
 
     #[must_use]

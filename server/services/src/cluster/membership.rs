@@ -14,6 +14,7 @@ use detcd_io::boot::identity;
 use detcd_io::boot::url::Url;
 use detcd_io::clock::{Instant, wall_millis};
 use detcd_io::codec::conf_change::{self, ProposedChange};
+use detcd_io::handle::ProposeError;
 use detcd_io::store::backend::Backend;
 use tonic::Status;
 
@@ -171,11 +172,7 @@ impl<'a, B: Backend> Members<'a, B> {
             return Err(Refused::BadTransferee.into());
         }
         Leases::new(self.member).checkpoint_leases().await;
-        self.member
-            .driver()
-            .transfer(transferee)
-            .await
-            .map_err(|reason| status::status(status::propose_error(reason)))?;
+        self.start_transfer(transferee).await.map_err(|reason| status::status(status::propose_error(reason)))?;
         while state.leader() != Some(transferee) {
             if self.member.driver().is_closed() {
                 return Err(Refused::Stopped.into());
@@ -214,8 +211,7 @@ impl<'a, B: Backend> Members<'a, B> {
             if driver.state().leader() == Some(self.member.identity().member) {
                 if let Some(transferee) = self.next_transferee(&tried) {
                     tried.push(transferee);
-                    tracing::info!(to = %transferee, "leadership transfer starting");
-                    if let Err(reason) = driver.transfer(transferee).await {
+                    if let Err(reason) = self.start_transfer(transferee).await {
                         return status::from_propose_error(reason);
                     }
                 } else if driver.state().store_health().is_halted() {
@@ -227,6 +223,11 @@ impl<'a, B: Backend> Members<'a, B> {
             tokio::time::sleep(self.election_timeout()).await;
         }
         Refused::Stopped.into()
+    }
+
+    async fn start_transfer(&self, to: MemberId) -> Result<(), ProposeError> {
+        tracing::info!(%to, "leadership transfer starting");
+        self.member.driver().transfer(to).await
     }
 
     fn next_transferee(&self, tried: &[MemberId]) -> Option<MemberId> {

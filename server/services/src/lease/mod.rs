@@ -221,20 +221,32 @@ impl<'a, B: Backend> Leases<'a, B> {
 
     /// Whether all other members report that they clear a lease's checkpoint before renewing it.
     async fn others_clear_checkpoints(&self) -> bool {
-        let membership = self.member.store().membership();
-        let mut peers = membership.iter().map(|peer| peer.id).filter(|id| *id != self.member.identity().member);
-        // Its check would only delay the transfer.
-        if let Some(peer) = peers.find(|id| self.member.unresponsive_for(*id).is_some()) {
-            tracing::info!(%peer, "skipped lease TTL checkpoint: peer is unresponsive");
-            return false;
-        }
         let check = self.member.query_peers(|client, urls| client.clears_checkpoints(urls));
-        let responses = tokio::time::timeout(PEER_CHECK_TIMEOUT, check).await;
+        let responses = tokio::select! {
+            biased;
+            responses = tokio::time::timeout(PEER_CHECK_TIMEOUT, check) => responses,
+            peer = self.unresponsive_peer() => {
+                tracing::info!(%peer, "skipped lease TTL checkpoint: peer is unresponsive");
+                return false;
+            }
+        };
         let all_clear = responses.is_ok_and(|responses| responses.iter().all(|response| *response == Ok(true)));
         if !all_clear {
             tracing::info!("skipped lease TTL checkpoint: peer may not clear it on renewal");
         }
         all_clear
+    }
+
+    /// Returns a peer that is still unresponsive after a typical heartbeat interval, or never. That time lets a peer
+    /// respond that has just returned, or that seems silent only because this member was paused.
+    async fn unresponsive_peer(&self) -> MemberId {
+        tokio::time::sleep(self.member.limits().election_timeout() / 10).await;
+        let membership = self.member.store().membership();
+        let mut peers = membership.iter().map(|peer| peer.id).filter(|id| *id != self.member.identity().member);
+        match peers.find(|id| self.member.unresponsive_for(*id).is_some()) {
+            Some(peer) => peer,
+            None => std::future::pending().await,
+        }
     }
 
     /// The error to return when no lessor responded in time.

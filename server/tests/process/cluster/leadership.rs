@@ -21,6 +21,7 @@ async fn leadership_is_transferred_on_request_and_on_sigterm() {
         let response = cluster.nodes[leader].maintenance().move_leader(request).await.unwrap();
         assert_eq!(response.into_inner(), pb::MoveLeaderResponse { header: None }, "no header, like etcd");
         assert_eq!(cluster.leader_except(Some(leader)).await, target);
+        cluster.nodes[leader].test_dir.wait_for_log("leadership transfer starting").await;
         load.wait_for_writes(20).await;
     }
     let unknown = pb::MoveLeaderRequest { target_id: 1 };
@@ -67,8 +68,7 @@ async fn shutdown_does_not_wait_for_an_unresponsive_follower() {
     let (mut cluster, leader, other) = start_with_longest_connected_follower_paused().await;
     // Longer than half an election timeout, but the paused member still counts as connected.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let mut leases = pb::lease_client::LeaseClient::new(cluster.nodes[other].channel.clone());
-    leases.lease_grant(pb::LeaseGrantRequest { ttl: 600, id: 0 }).await.unwrap();
+    grant_lease(&cluster.nodes[other]).await;
     let transferee = format!("{:x}", cluster.nodes[other].id().await);
     cluster.nodes[leader].signal(Signal::SIGTERM);
     cluster.nodes[leader].wait_for_exit();
@@ -76,6 +76,29 @@ async fn shutdown_does_not_wait_for_an_unresponsive_follower() {
     assert!(log.contains("skipped lease TTL checkpoint: peer is unresponsive"), "{log}");
     let first_attempt = log.lines().find(|line| line.contains("leadership transfer starting"));
     assert!(first_attempt.is_some_and(|line| line.contains(&transferee)), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn paused_leader_does_not_take_its_followers_for_unresponsive() {
+    let mut cluster = Cluster::start_with_flags(3, &["--election-timeout=4000"]).await;
+    let leader = cluster.leader().await;
+    let node = &mut cluster.nodes[leader];
+    grant_lease(node).await;
+    // A pending acknowledgement would end a follower's silence.
+    tokio::time::sleep(Duration::from_millis(250)).await;
+    node.pause();
+    // Longer than half an election timeout.
+    tokio::time::sleep(Duration::from_millis(2_100)).await;
+    node.signal(Signal::SIGTERM);
+    node.signal(Signal::SIGCONT);
+    node.wait_for_exit();
+    let log = node.test_dir.log();
+    assert!(log.contains("leadership transfer starting") && !log.contains("peer is unresponsive"), "{log}");
+}
+
+async fn grant_lease(node: &super::Node) {
+    let request = pb::LeaseGrantRequest { ttl: 600, id: 0 };
+    pb::lease_client::LeaseClient::new(node.channel.clone()).lease_grant(request).await.unwrap();
 }
 
 /// This happens when all members get SIGTERM at the same time.
