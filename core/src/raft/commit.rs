@@ -67,7 +67,7 @@ impl Raft {
     }
 
     /// Reports that the entry at `position` is committed, which the host has learned outside Raft. A member without a
-    /// leader that has this entry commits its log up to it, by the log matching property. Any other member does nothing.
+    /// leader that has this entry commits its log up to it, by the log matching property. Other members do nothing.
     ///
     /// The position must come from a member of this cluster that has applied it. A wrong one breaks Raft's safety.
     pub fn learn_commit(&mut self, position: LogPosition, effects: &mut Effects) {
