@@ -1,30 +1,17 @@
 //! A host that learns outside Raft that an entry is committed.
 
 use bytes::Bytes;
-use detcd_core::ids::{Index, MemberId, Term};
+use detcd_core::ids::{Index, Term};
 use detcd_core::raft::role::Role;
 use detcd_core::raft::*;
 
-const LEADER: MemberId = MemberId(1);
-const FOLLOWER: MemberId = MemberId(2);
-const TERM: Term = Term(2);
-const UNCOMMITTED: LogPosition = LogPosition::new(Index(2), TERM);
+use super::transfer::{FOLLOWER, TERM, leader};
 
-/// A leader whose first entry is durable, but not acknowledged.
-fn leader() -> Raft {
-    let config = Config { pre_vote: false, ..Config::new(LEADER) };
-    let mut raft = Raft::restore(config, Restored::bootstrap([LEADER, FOLLOWER])).unwrap();
-    let vote = Input::Received { from: FOLLOWER, message: Message::VoteGranted { term: TERM } };
-    for input in [Input::Expired(Timer::Election), Input::Persisted { writes: 1 }, vote, Input::Persisted { writes: 1 }]
-    {
-        raft.step(input, &mut Effects::new());
-    }
-    assert_eq!((raft.last(), raft.commit()), (UNCOMMITTED, Index(1)));
-    raft
-}
+const UNCOMMITTED: LogPosition = LogPosition::new(Index(2), TERM);
 
 fn leaderless() -> Raft {
     let mut raft = leader();
+    assert_eq!((raft.last(), raft.commit()), (UNCOMMITTED, Index(1)));
     raft.yield_leadership(&mut Effects::new());
     raft
 }

@@ -5,15 +5,16 @@ use detcd_core::raft::role::Role;
 use detcd_core::raft::*;
 
 const LEADER: MemberId = MemberId(1);
-const FOLLOWER: MemberId = MemberId(2);
-const TERM: Term = Term(2);
+pub(super) const FOLLOWER: MemberId = MemberId(2);
+pub(super) const TERM: Term = Term(2);
 const CAUGHT_UP: Input =
     Input::Received { from: FOLLOWER, message: Message::AppendAccepted { term: TERM, index: Index(2) } };
 const TRANSFER: Input = Input::transfer_leader(FOLLOWER);
 const CANCEL: Input = Input::transfer_leader(LEADER);
 const TIMEOUT: Input = Input::Expired(Timer::Transfer);
 
-fn leader() -> Raft {
+/// A leader whose first entry is durable, but not acknowledged.
+pub(super) fn leader() -> Raft {
     let config = Config { pre_vote: false, ..Config::new(LEADER) };
     let mut raft = Raft::restore(config, Restored::bootstrap([LEADER, FOLLOWER])).unwrap();
     let vote = Input::Received { from: FOLLOWER, message: Message::VoteGranted { term: TERM } };
