@@ -57,6 +57,11 @@ impl History {
         self.initial.0.index.0 + self.committed.len() as u64
     }
 
+    /// The positions of the committed entries.
+    pub(crate) fn positions(&self) -> impl Iterator<Item = LogPosition> {
+        self.committed.iter().map(|(entry, _)| entry.mark())
+    }
+
     pub(crate) fn leaders(&self) -> usize {
         self.leaders.len()
     }

@@ -5,7 +5,8 @@ use stateright::{Checker, Model};
 
 use super::starts;
 use super::world::{
-    Bounds, CHANGED, CLIENT_ENTRY, Cluster, INSTALLED, INVARIANTS_HOLD, LATER_LEADER, REJOINED, TRANSFERRED, id_of,
+    Bounds, CHANGED, CLIENT_ENTRY, Cluster, INSTALLED, INVARIANTS_HOLD, LATER_LEADER, LEARNED, REJOINED, TRANSFERRED,
+    id_of,
 };
 
 /// Explores all states of a model. Each property in `reached` must hold in at least one of them.
@@ -66,6 +67,31 @@ fn fast_failover_is_safe_while_the_leader_is_alive() {
 fn member_that_lost_its_log_returns_safely_after_a_barrier() {
     let bounds = Bounds { elections: 1, proposals: 1, log_losses: 1, ..Bounds::default() };
     check_model(starts::with_leader(3, bounds).without_empty_appends(), &[CLIENT_ENTRY, LATER_LEADER, REJOINED]);
+}
+
+#[test]
+fn commit_learned_outside_raft_is_safe() {
+    let bounds = Bounds { elections: 1, learned_commits: 1, ..Bounds::default() };
+    check_model(starts::figure_7(bounds).without_empty_appends(), &[CLIENT_ENTRY, LEARNED]);
+    let writes = Bounds { proposals: 1, ..bounds };
+    check_model(starts::with_leader(3, writes).without_empty_appends(), &[CLIENT_ENTRY, LATER_LEADER, LEARNED]);
+    let crashes = Bounds { elections: 2, crashes: 1, ..writes };
+    check_model(starts::empty(2, crashes).without_empty_appends(), &[CLIENT_ENTRY, LATER_LEADER, LEARNED]);
+    let changes = Bounds { elections: 2, ..bounds };
+    check_model(starts::two_changes(changes).with_deferred_apply().without_empty_appends(), &[LATER_LEADER, LEARNED]);
+}
+
+#[test]
+#[ignore = "larger bounds: make model-large"]
+fn commit_learned_outside_raft_is_safe_with_crashes_snapshots_and_changes() {
+    let bounds = Bounds { elections: 2, learned_commits: 1, ..Bounds::default() };
+    check_model(starts::behind(bounds).without_empty_appends().with_deferred_apply(), &[LEARNED, INSTALLED]);
+    check_model(starts::figure_8(bounds).without_empty_appends(), &[LEARNED]);
+    let cluster = |bounds| starts::with_leader(3, Bounds { elections: 1, ..bounds }).without_empty_appends();
+    let crashes = cluster(Bounds { proposals: 1, crashes: 1, ..bounds });
+    check_model(Cluster { applies_before_sync: true, ..crashes }, &[LEARNED]);
+    let changes = cluster(Bounds { changes: 1, ..bounds }).with_plan(&[Change::Remove(id_of(2))]);
+    check_model(changes.with_pre_vote(), &[LEARNED]);
 }
 
 #[test]

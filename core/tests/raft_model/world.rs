@@ -33,6 +33,8 @@ pub(crate) const TRANSFERRED: &str = "a transferee leads";
 
 /// A member that lost its log has returned.
 pub(crate) const REJOINED: &str = "a member returned after losing its log";
+/// A member learned of a commit outside Raft.
+pub(crate) const LEARNED: &str = "a member learned of a commit outside Raft";
 
 /// The payload of the entry that a member without a log waits for.
 const BARRIER: &[u8] = b"barrier";
@@ -55,6 +57,7 @@ pub(crate) struct Bounds {
     pub(crate) snapshot_losses: u8,
     pub(crate) refusals: u8,
     pub(crate) early_elections: u8,
+    pub(crate) learned_commits: u8,
     /// At most one.
     pub(crate) log_losses: u8,
 }
@@ -151,6 +154,7 @@ pub(crate) struct Seen {
     pub(super) installed: bool,
     pub(super) transferred: bool,
     rejoined: bool,
+    learned: bool,
 }
 
 /// One transition of the model.
@@ -194,6 +198,8 @@ pub(crate) enum Action {
     ProposeBarrier(usize),
     /// That member returns with the state of this peer.
     RejoinFrom(usize),
+    /// A member learns outside Raft that this entry is committed.
+    LearnCommit(usize, LogPosition),
 }
 
 impl Cluster {
@@ -292,6 +298,7 @@ impl Model for Cluster {
             Property::sometimes(CLIENT_ENTRY, |_, world: &World| world.history.has_client_entry()),
             Property::sometimes(CHANGED, |model: &Self, world: &World| world.history.changes() == model.plan.len()),
             Property::sometimes(REJOINED, |_, world: &World| world.seen.rejoined),
+            Property::sometimes(LEARNED, |_, world: &World| world.seen.learned),
             Property::sometimes(INSTALLED, |_, world: &World| world.seen.installed),
             Property::sometimes(TRANSFERRED, |_, world: &World| world.seen.transferred),
         ]
@@ -371,6 +378,7 @@ impl World {
                 self.propose(at, EntryKind::Normal, BARRIER.into());
             }
             Action::RejoinFrom(peer) => self.rejoin(cluster, peer)?,
+            Action::LearnCommit(at, position) => self.learn_commit(at, position),
         }
         Some(())
     }
@@ -392,6 +400,9 @@ impl World {
         }
         actions.extend((0 < self.remaining.refusals).then_some(Action::Refuse(at)));
         actions.extend((0 < self.remaining.early_elections).then_some(Action::ElectEarly(at)));
+        if 0 < self.remaining.learned_commits {
+            actions.extend(self.history.positions().map(|position| Action::LearnCommit(at, position)));
+        }
         if 0 < self.remaining.log_losses {
             actions.push(Action::LoseLog(at));
         }
@@ -463,6 +474,13 @@ impl World {
 
     fn propose(&mut self, at: usize, kind: EntryKind, payload: Bytes) {
         self.step(at, Input::Proposed { ticket: Ticket(0), kind, payload, only_in: None });
+    }
+
+    fn learn_commit(&mut self, at: usize, position: LogPosition) {
+        self.remaining.learned_commits -= 1;
+        let before = self.members[at].raft.commit();
+        self.run(at, |member, effects| member.raft.learn_commit(position, effects));
+        self.seen.learned |= before < self.members[at].raft.commit();
     }
 
     fn lose_log(&mut self, at: usize) {
