@@ -65,11 +65,10 @@ impl NodeConfig {
         ip(self.slot)
     }
 
-    /// Whether a quorum of the newest committed configuration has booted.
+    /// Whether the members that have booted are a quorum.
     pub(crate) fn is_quorum_running(&self) -> bool {
-        let voters = self.ledger.configurations().pop().unwrap_or_default().1.voters;
         let running = (0..self.net.slot_count()).filter_map(|slot| self.net.server_at(slot));
-        voters.len() < 2 * running.filter(|(member, _)| voters.contains(&member.identity().member)).count()
+        self.ledger.is_quorum(&running.map(|(member, _)| member.identity().member).collect())
     }
 
     /// The command-line flags for starting as an initial member.

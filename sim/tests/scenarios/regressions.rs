@@ -206,3 +206,11 @@ fn repair_does_not_wait_for_a_commit_that_needs_the_corrupt_member() {
     let events = ["m2 news: Removed", "m1 news: Faulted", "m0 news: Restarting", "member 0 leads", "m0 news: Ready"];
     replay("135909174594927", "cuts", &events);
 }
+
+/// A blackout loses the commit index of a removal, so the best candidate still needs three votes of four. The removed
+/// member is gone and another has a corrupt WAL. Nothing can be repaired until its bytes are restored.
+#[test]
+fn corrupt_wal_is_restored_if_the_quorum_counts_a_removed_member() {
+    let events = ["m3 news: BootFailed(Refused(Removed))", "m1 rot: LostWrites", "m1 crash: Kill", "leads in term"];
+    replay("42236623064849", "cuts,lists,steps", &events);
+}

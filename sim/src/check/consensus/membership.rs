@@ -8,6 +8,8 @@ use detcd_core::membership::{ConfChangeKind, Member};
 use detcd_core::raft::{Configuration, Entry, EntryKind};
 use detcd_io::codec::entry::decode_conf_change;
 
+use super::{ConsensusLedger, MemberState};
+
 /// The maximum number of learners in a cluster.
 const LEARNERS_MAX: usize = 1;
 
@@ -122,6 +124,22 @@ impl MembershipModel {
 
 fn urls_overlap(left: &[String], right: &[String]) -> bool {
     left.iter().any(|url| right.contains(url))
+}
+
+impl ConsensusLedger {
+    /// Whether these members can elect a leader and commit without the others.
+    ///
+    /// They need a quorum of the newest committed configuration. Only a most up-to-date voter is sure to get every
+    /// vote, and it counts them in its own configuration, which lags if a crash has lost the commit index.
+    pub(crate) fn is_quorum(&self, members: &BTreeSet<MemberId>) -> bool {
+        let inner = self.lock();
+        let Some((_, newest)) = inner.membership.configurations.last() else { return false };
+        let is_majority = |of: &Configuration| of.voters.len() < 2 * of.voters.intersection(members).count();
+        let last = |state: &MemberState| (state.log.back().map_or(state.base.term, |it| it.0), state.last_index());
+        let voters = newest.voters.intersection(members).filter_map(|id| inner.members.get(id));
+        let best = voters.map(|state| (last(state), is_majority(&state.configuration))).max();
+        is_majority(newest) && best.is_some_and(|(_, can_win)| can_win)
+    }
 }
 
 #[cfg(test)]
