@@ -284,12 +284,14 @@ async fn idle_watcher_receives_progress_notifications() {
     let directory = tempfile::tempdir().unwrap();
     let test_dir = TestDir::new(directory.path());
     let mut child = test_dir.command().arg("--watch-progress-notify-interval=200ms").spawn().unwrap();
+    let started = Instant::now();
     let mut watcher = Watcher::open_when_ready(&test_dir).await;
     watcher.create(prefix("a")).await;
     watcher.create(pb::WatchCreateRequest { progress_notify: true, ..prefix("b") }).await;
     let mut revisions = Vec::new();
-    let started = Instant::now();
-    for _ in 0..4 {
+    // While a slow put is in flight, any number of notifications can still report the old revision.
+    while revisions.len() < 4 || revisions.last() == Some(&1) {
+        assert!(started.elapsed() < TIMEOUT, "{revisions:?}");
         let progress = watcher.next().await;
         assert_eq!((progress.watch_id, progress.events.len()), (1, 0));
         revisions.push(revision(&progress));
@@ -297,7 +299,8 @@ async fn idle_watcher_receives_progress_notifications() {
             watcher.put("x", "1").await;
         }
     }
-    assert_eq!((revisions[0], revisions[3]), (1, 2));
+    assert!(revisions.is_sorted(), "{revisions:?}");
+    assert_eq!((revisions[0], revisions.last()), (1, Some(&2)));
     assert!(Duration::from_millis(600) <= started.elapsed(), "{:?}", started.elapsed());
     child.kill().unwrap();
     child.wait().unwrap();
