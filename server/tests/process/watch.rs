@@ -284,9 +284,9 @@ async fn idle_watcher_receives_progress_notifications() {
     let directory = tempfile::tempdir().unwrap();
     let test_dir = TestDir::new(directory.path());
     let mut child = test_dir.command().arg("--watch-progress-notify-interval=200ms").spawn().unwrap();
-    let started = Instant::now();
     let mut watcher = Watcher::open_when_ready(&test_dir).await;
     watcher.create(prefix("a")).await;
+    let started = Instant::now();
     watcher.create(pb::WatchCreateRequest { progress_notify: true, ..prefix("b") }).await;
     let mut revisions = Vec::new();
     // While a slow put is in flight, any number of notifications can still report the old revision.
