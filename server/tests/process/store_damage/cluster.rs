@@ -7,19 +7,15 @@ use nix::sys::signal::Signal;
 use tonic::{Code, Status};
 
 use super::campaign::copy_dir;
-use super::{SHORT_WAL, replace_in_store, store_file};
+use super::{SHORT_WAL, commit_to_stable_pages, replace_in_store, store_file};
 use crate::cluster::{Cluster, Node};
 
 /// Starts three members whose stores all hold the value.
 async fn start(flags: &[&str]) -> Cluster {
     let cluster = Cluster::start_with_flags(3, &[&SHORT_WAL, flags].concat()).await;
     cluster.nodes[0].put("account", "balance=1000").await;
+    commit_to_stable_pages(&cluster).await;
     for node in &cluster.nodes {
-        // These rows fill the value's page. A commit that copied the page could otherwise undo a test's damage.
-        for _ in 0..10 {
-            node.put("other", &detcd_tests::incompressible(1000)).await;
-        }
-        node.maintenance().defragment(pb::DefragmentRequest {}).await.unwrap();
         node.test_dir.wait_for_log("saved snapshot to disk").await;
     }
     cluster

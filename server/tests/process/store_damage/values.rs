@@ -6,7 +6,7 @@ use pb::watch_request::RequestUnion;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::{SHORT_WAL, replace_in_store, store_file};
+use super::{SHORT_WAL, commit_to_stable_pages, replace_in_store, store_file, wait_for_commit};
 use crate::cluster::{Cluster, Node};
 
 const RESTORED_ONE: &str = "\netcd_store_restored_values_total 1\n";
@@ -25,28 +25,7 @@ async fn write_history(cluster: &Cluster) {
     for number in 0..3 {
         cluster.nodes[0].put("key", &format!("value-{number}")).await;
     }
-    for node in &cluster.nodes {
-        // These rows fill the values' page. A commit that copied the page could otherwise undo a test's damage.
-        for _ in 0..10 {
-            node.put("other", &detcd_tests::incompressible(1000)).await;
-        }
-        let last = format!("last-of-{}", node.test_dir.client_port);
-        node.put("last", &last).await;
-        wait_for_commit(node, last.as_bytes()).await;
-        node.maintenance().defragment(pb::DefragmentRequest {}).await.unwrap();
-    }
-}
-
-/// Waits until the store file has these bytes, and returns their offset.
-async fn wait_for_commit(node: &Node, bytes: &[u8]) -> u64 {
-    for _ in 0..600 {
-        let file = std::fs::read(store_file(&node.test_dir)).unwrap();
-        if let Some(offset) = file.windows(bytes.len()).position(|window| window == bytes) {
-            return offset as u64;
-        }
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-    }
-    panic!("the write was never committed");
+    commit_to_stable_pages(cluster).await;
 }
 
 fn damage(node: &Node, number: usize) {
