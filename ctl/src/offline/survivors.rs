@@ -14,11 +14,15 @@ use detcd_io::disk::RealDisk;
 use detcd_io::store::buckets::{self, Bucket};
 use detcd_io::wal;
 
-use super::source::Source;
-use super::{ToolError, block_on, refused};
+use super::source::{Format, Source};
+use super::{ToolError, block_on, refused, verify};
 use crate::data_dir::member_paths;
 use crate::failure::{Exit, Outcome};
 use crate::output::print_line;
+use crate::text::eprint_line;
+
+const REPLAY_HINT: &str = "Its WAL may have writes that the best survivor lacks. To keep them, pass the survivor's \
+                           directory to detcdutl snapshot restore, and this one as --from-data-dir.";
 
 /// Ranks stopped members after quorum loss, and says what forcing the best one could lose.
 #[derive(Args)]
@@ -38,10 +42,15 @@ impl Survivors {
         }
         let mut members = Vec::new();
         for (position, directory) in self.directories.iter().enumerate() {
-            members.push((
-                directory.display().to_string(),
-                read(directory, self.wal_dir.get(position).cloned(), timeout)?,
-            ));
+            let name = directory.display().to_string();
+            let survivor = match read(directory, self.wal_dir.get(position).cloned(), timeout) {
+                Err(ToolError::Fault(fault)) if fault.is_store_corrupt() => {
+                    eprint_line(format!("Warning: {name} is unusable: {fault}. {REPLAY_HINT}"));
+                    None
+                }
+                result => result?,
+            };
+            members.push((name, survivor));
         }
         let candidates = members.iter().map(|(name, survivor)| Candidate {
             name,
@@ -78,7 +87,10 @@ fn read(directory: &Path, wal_dir: Option<PathBuf>, timeout: Duration) -> Result
         wal::verify_synced(&disk, &paths.wal_dir, base.index).await?;
         wal::read_within(&disk, &paths.wal_dir, base, 0).await.map(|log| log.last(base))
     });
-    let is_damaged = last.is_err() || paths.corruption_marker().exists() || paths.wal_corruption_marker().exists();
+    let is_damaged = last.is_err()
+        || paths.corruption_marker().exists()
+        || paths.wal_corruption_marker().exists()
+        || matches!(source.format, Format::Lmdb(_)) && verify::is_damaged(&source.path, &paths)?;
     let survivor = block_on(survivor::read(&disk, &paths, applied, membership))?;
     // The WAL may continue a received snapshot that has not replaced the store yet.
     Ok(survivor.map(|survivor| match last {

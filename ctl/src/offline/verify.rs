@@ -93,6 +93,17 @@ impl Verify {
     }
 }
 
+/// Whether a detcd store, or the part of its WAL that a start needs, has any problem.
+pub(super) fn is_damaged(store: &Path, paths: &MemberPaths) -> Result<bool, Fault> {
+    let mut inspection = Inspection::default();
+    match verify_lmdb(store, &mut inspection) {
+        Err(fault) if fault.is_store_corrupt() => return Ok(true),
+        result => result?,
+    }
+    let wal = block_on(check_needed_segments(&RealDisk::default(), paths, &mut inspection));
+    Ok(wal.is_err() || 0 < inspection.problem_count)
+}
+
 async fn verify_wal(disk: &RealDisk, paths: &MemberPaths, inspection: &mut Inspection) {
     match check_needed_segments(disk, paths, inspection).await {
         Err(error) => {

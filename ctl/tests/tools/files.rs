@@ -100,6 +100,35 @@ fn verify_lists_corruption_and_salvage_saves_the_rest() {
 }
 
 #[test]
+fn survivor_with_a_corrupt_value_ranks_below_an_intact_one() {
+    let mut member = Member::new();
+    member.run("detcdctl put account balance=1000");
+    member.stop();
+    member.run("cp -a d good");
+    replace_in_store(&member, "balance=1000", "balance=9000");
+    let ranking = member.run("detcdutl survivors d good");
+    assert!(ranking.contains("\nd     damaged") && ranking.contains("Best survivor: good\n"), "{ranking}");
+}
+
+#[test]
+fn survivor_with_a_truncated_store_is_listed_and_its_wal_can_be_replayed() {
+    let mut member = Member::new();
+    member.stop();
+    member.run("cp -a d old");
+    member.start("--data-dir d");
+    member.run("detcdctl put a 1");
+    member.stop();
+    let ranking = member.run("truncate -s 12288 d/member/lmdb/data.mdb; detcdutl survivors d old 2>&1");
+    for part in ["\nd     unusable", "Best survivor: old\n", "--from-data-dir"] {
+        assert!(ranking.contains(part), "{ranking}");
+    }
+    member.assert_fails("detcdutl survivors typo old", 1, "is not a data directory");
+    member.run("detcdutl snapshot restore old --from-data-dir d --data-dir r");
+    member.start("--data-dir r");
+    assert_eq!(member.run("detcdctl get a"), "a\n1\n");
+}
+
+#[test]
 fn verify_shows_what_a_corrupt_wal_would_lose() {
     let mut member = Member::new();
     member.run("detcdctl put stored 1");
@@ -127,6 +156,7 @@ fn verify_reports_a_stale_or_missing_store() {
     });
     member.stop();
     assert!(member.run("cp old.mdb d/member/lmdb/data.mdb; detcdutl verify d || true").contains("the store is stale"));
+    assert!(member.run("detcdutl survivors d").contains("\nd     damaged"));
     member.assert_fails("rm d/member/lmdb/data.mdb; detcdutl verify d --salvage x", 1, "nothing can be salvaged");
 }
 

@@ -12,7 +12,8 @@ use super::inspect::MemberPaths;
 use super::volume;
 use crate::disk::{Disk, exists};
 use crate::fault::Fault;
-use crate::store::backend::Backend;
+use crate::store::backend::{Backend, ScanRange, Visit};
+use crate::store::buckets::Bucket;
 use crate::store::load::load_membership;
 use crate::store::snapshot_metadata::read_metadata;
 use crate::wal::{self, WalError};
@@ -39,6 +40,7 @@ pub async fn inspect<B: Backend, F: Future<Output = Result<B, Fault>>>(
             return Ok(None);
         }
         let store = open(config.paths.store()).await?;
+        let is_damaged = is_damaged || has_corrupt_history(&store)?;
         let applied = read_metadata(&store.freeze()?)?.mark;
         let survivor = read(disk, &config.paths, applied, load_membership(&store)?).await?;
         Ok(survivor.map(|survivor| Survivor { is_damaged, ..survivor }))
@@ -51,6 +53,17 @@ pub async fn inspect<B: Backend, F: Future<Output = Result<B, Fault>>>(
             Ok(None)
         }
     })
+}
+
+/// A boot skips the rows before the index checkpoint, but a forced member has no peer to restore them from.
+fn has_corrupt_history(store: &impl Backend) -> Result<bool, Fault> {
+    match store.scan(ScanRange::all(Bucket::Key), &mut |_, _| Visit::Continue) {
+        Err(error) if error.is_store_corrupt() => {
+            tracing::warn!(%error, "the fenced data is damaged");
+            Ok(true)
+        }
+        result => result.map(|()| false),
+    }
 }
 
 /// Reads the WAL beside a store that has this position and membership. Does not look for damage.

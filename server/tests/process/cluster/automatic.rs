@@ -9,6 +9,7 @@ use nix::sys::signal::Signal;
 use super::load::Load;
 use super::{Cluster, Node, TIMEOUT};
 use crate::member::Member;
+use crate::store_damage::replace_in_store;
 
 /// Stopped members with the same cluster flags.
 fn prepare(slots: usize, size: usize) -> Cluster {
@@ -311,6 +312,27 @@ async fn survivor_that_waits_for_a_wal_repair_can_be_fenced_and_forced() {
     write(&cluster, "recovery", &record_of("m0", &wait_for_ranking(&cluster.nodes[0], &["m0    damaged"]).await));
     wait_for_size(&mut cluster, 2).await;
     assert_eq!(cluster.nodes[1].put("next", "value").await, revision + 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fenced_member_finds_a_corrupt_value_before_its_index_checkpoint() {
+    let mut cluster = prepare(2, 2);
+    cluster.nodes.iter_mut().for_each(Node::spawn);
+    wait_for_size(&mut cluster, 2).await;
+    let node = &mut cluster.nodes[0];
+    node.put("account", "balance=1000").await;
+    for _ in 0..70 {
+        node.put("filler", &"x".repeat(1 << 20)).await;
+    }
+    let checkpoint = node.test_dir.data_dir().join("member/key-index");
+    node.test_dir.wait_until("no index checkpoint", || checkpoint.exists());
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    replace_in_store(&cluster.nodes[0].test_dir, "balance=1000", "balance=9000");
+    write(&cluster, "recovery", "1");
+    cluster.nodes.iter_mut().for_each(Node::spawn);
+    cluster.nodes[0].test_dir.wait_for_log("fenced by recovery 1").await;
+    cluster.nodes[0].test_dir.wait_for_log(r#""index_from":"file""#).await;
+    wait_for_ranking(&cluster.nodes[0], &["m0    damaged", "m1    intact"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

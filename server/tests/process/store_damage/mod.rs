@@ -26,7 +26,7 @@ fn store_file(test_dir: &TestDir) -> PathBuf {
 }
 
 /// Overwrites every occurrence of `original` in place, so that a running member sees the change.
-fn replace_in_store(test_dir: &TestDir, original: &str, replacement: &str) {
+pub(crate) fn replace_in_store(test_dir: &TestDir, original: &str, replacement: &str) {
     let file = File::options().read(true).write(true).open(store_file(test_dir)).unwrap();
     let mut bytes = vec![0; 1 << 20];
     let length = file.read_at(&mut bytes, 0).unwrap();
