@@ -210,10 +210,14 @@ func runIsolated(ctx context.Context, config Config, suite, dir string, args ...
 	return string(text), err
 }
 
+// cleanupRace matches a test whose only error is that it deleted the data directory of a member that was shutting down.
+var cleanupRace = regexp.MustCompile(
+	`^=== RUN +TestEtcdUnixPeers\n +testing\.go:\d+: TempDir RemoveAll cleanup: .*: directory not empty\n--- FAIL: .*\nFAIL\n$`)
+
 // leftProcessRunning reports whether a test passed but did not wait for a process that it stopped. The suite's
 // goroutine leak check then finds the reader of that process's output, unless another test runs in between.
 func leftProcessRunning(output string) bool {
-	return strings.Contains(output, "\nPASS\nUnexpected goroutines running after all test(s).")
+	return strings.Contains(output, "\nPASS\nUnexpected goroutines running after all test(s).") || cleanupRace.MatchString(output)
 }
 
 func output(ctx context.Context, program string, args ...string) (string, error) {
