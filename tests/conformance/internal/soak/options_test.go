@@ -21,6 +21,7 @@ func TestWrongSetupIsRefusedBeforeAnyFileExists(t *testing.T) {
 	for cause, options := range map[string]Options{
 		"a mixed cluster has no fault": {Faults: "damage", Previous: "detcd"},
 		"must not be negative":         {Duration: -1},
+		"number of leases":             {Leases: -1},
 		"needs SeaweedFS":              {},
 	} {
 		dir := t.TempDir()

@@ -82,8 +82,8 @@ func Run(ctx context.Context, options Options, dir string) error {
 	if options.Members < 3 || options.Members > 5 {
 		return errors.New("the cluster must have 3 to 5 members")
 	}
-	if options.Duration < 0 {
-		return errors.New("the duration must not be negative")
+	if options.Duration < 0 || options.Leases < 0 {
+		return errors.New("the duration and the number of leases must not be negative")
 	}
 	if _, err := exec.LookPath("weed"); err != nil {
 		return fmt.Errorf("the bucket needs SeaweedFS; see docs/internals/soak.md: %w", err)
