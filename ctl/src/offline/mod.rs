@@ -31,6 +31,7 @@ mod status;
 mod survivors;
 mod top;
 mod verify;
+mod wal_span;
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};

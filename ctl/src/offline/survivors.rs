@@ -8,21 +8,20 @@ use detcd_core::ids::{Index, Term};
 use detcd_core::membership::Membership;
 use detcd_core::membership::auto_cluster::recovery::Survivor;
 use detcd_core::raft::LogPosition;
+use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::boot::survivor::{self, Candidate};
 use detcd_io::codec::member;
 use detcd_io::disk::RealDisk;
+use detcd_io::fault::Fault;
 use detcd_io::store::buckets::{self, Bucket};
-use detcd_io::wal;
 
-use super::source::{Format, Source};
+use super::source::{LMDB_FILE, Source};
+use super::wal_span::WalSpan;
 use super::{ToolError, block_on, refused, verify};
 use crate::data_dir::member_paths;
 use crate::failure::{Exit, Outcome};
 use crate::output::print_line;
 use crate::text::eprint_line;
-
-const REPLAY_HINT: &str = "Its WAL may have writes that the best survivor lacks. To keep them, pass the survivor's \
-                           directory to detcdutl snapshot restore, and this one as --from-data-dir.";
 
 /// Ranks stopped members after quorum loss, and says what forcing the best one could lose.
 #[derive(Args)]
@@ -42,31 +41,74 @@ impl Survivors {
         }
         let mut members = Vec::new();
         for (position, directory) in self.directories.iter().enumerate() {
-            let name = directory.display().to_string();
-            let survivor = match read(directory, self.wal_dir.get(position).cloned(), timeout) {
-                Err(ToolError::Fault(fault)) if fault.is_store_corrupt() => {
-                    eprint_line(format!("Warning: {name} is unusable: {fault}. {REPLAY_HINT}"));
-                    None
-                }
-                result => result?,
-            };
-            members.push((name, survivor));
+            members.push(StoppedMember::read(directory, self.wal_dir.get(position).cloned(), timeout)?);
         }
-        let candidates = members.iter().map(|(name, survivor)| Candidate {
+        let candidates = members.iter().map(|StoppedMember { name, survivor, .. }| Candidate {
             name,
             survivor: survivor.as_ref().ok_or("unusable"),
             record: String::new(),
         });
-        print_line(survivor::ranking(candidates.collect()).trim_end())
+        print_line(survivor::ranking(candidates.collect()).trim_end())?;
+        replay_advice(&members).inspect(|advice| eprint_line(format!("Warning: {advice}")));
+        Ok(())
     }
 }
 
-fn read(directory: &Path, wal_dir: Option<PathBuf>, timeout: Duration) -> Result<Option<Survivor>, ToolError> {
-    let source = Source::open_data_dir(directory, timeout)?;
-    let paths = member_paths(directory.to_owned(), wal_dir);
-    if !paths.wal_dir.exists() {
-        return Err(refused(&paths.wal_dir, "there is no WAL; if it is elsewhere, pass --wal-dir".to_owned()));
+struct StoppedMember {
+    name: String,
+    survivor: Option<Survivor>,
+    /// `None` if the WAL is corrupt.
+    wal: Option<WalSpan>,
+    /// Whether the store is missing or too corrupt to read.
+    has_lost_store: bool,
+    /// Whether a start would rebuild a corrupt store from the WAL. It does not rebuild etcd's database.
+    can_rebuild: bool,
+}
+
+impl StoppedMember {
+    fn read(directory: &Path, wal_dir: Option<PathBuf>, timeout: Duration) -> Result<Self, ToolError> {
+        let name = directory.display().to_string();
+        let paths = member_paths(directory.to_owned(), wal_dir);
+        let source = Source::open_data_dir(directory, timeout);
+        if source.is_ok() && !paths.wal_dir.exists() {
+            return Err(refused(&paths.wal_dir, "there is no WAL; if it is elsewhere, pass --wal-dir".to_owned()));
+        }
+        let wal = WalSpan::read(&paths.wal_dir).ok();
+        let has_store = paths.store().join(LMDB_FILE).exists() || paths.etcd_store().exists();
+        let is_etcd = paths.etcd_store().exists() && !paths.store().exists();
+        let can_rebuild = !is_etcd && wal.is_some_and(|wal| wal.base.index == Index::ZERO);
+        let cause = match source.and_then(|source| read_survivor(&source, &paths, wal)) {
+            Ok(survivor) => return Ok(Self { name, survivor, wal, has_lost_store: false, can_rebuild }),
+            Err(fault @ (Fault::StoreCorrupt { .. } | Fault::Corrupt { .. })) => fault.to_string(),
+            Err(Fault::Inconsistent { .. }) if paths.member().exists() && !has_store => "the store is missing".into(),
+            Err(fault) => return Err(fault.into()),
+        };
+        eprint_line(format!("Warning: {name} is unusable: {cause}"));
+        Ok(Self { name, survivor: None, wal, has_lost_store: true, can_rebuild })
     }
+}
+
+/// How to keep the writes that only the WAL beside a corrupt store has.
+fn replay_advice(members: &[StoppedMember]) -> Option<String> {
+    let last = |member: &StoppedMember| member.wal.map(|wal| wal.last);
+    let newest = |is_damaged: bool| {
+        let group = members.iter().filter(|member| match &member.survivor {
+            Some(survivor) => survivor.is_damaged == is_damaged,
+            None => member.has_lost_store && is_damaged,
+        });
+        group.max_by_key(|member| last(member))
+    };
+    let intact = newest(false);
+    let StoppedMember { name, can_rebuild, .. } = newest(true).filter(|member| intact.and_then(last) < last(member))?;
+    let action = match intact {
+        Some(intact) => format!("use detcdutl snapshot restore {} --from-data-dir {name}", intact.name),
+        None if *can_rebuild => "force it: its WAL can rebuild the store".to_owned(),
+        None => format!("restore a backup with --from-data-dir {name}"),
+    };
+    Some(format!("the WAL of {name} has entries that no intact member has. To keep them, {action}"))
+}
+
+fn read_survivor(source: &Source, paths: &MemberPaths, wal: Option<WalSpan>) -> Result<Option<Survivor>, Fault> {
     let number = |key| {
         source
             .row(Bucket::Meta, key)
@@ -79,22 +121,11 @@ fn read(directory: &Path, wal_dir: Option<PathBuf>, timeout: Duration) -> Result
         Ok(())
     })?;
     let membership = Membership::restore(members, [], None).ok_or_else(|| source.corrupt("invalid members"))?;
-    let disk = RealDisk::default();
-    let last = block_on(async {
-        let base = wal::newest_snapshot_record(&disk, &paths.wal_dir)
-            .await?
-            .map_or(LogPosition::ZERO, |record| record.position);
-        wal::verify_synced(&disk, &paths.wal_dir, base.index).await?;
-        wal::read_within(&disk, &paths.wal_dir, base, 0).await.map(|log| log.last(base))
-    });
-    let is_damaged = last.is_err()
-        || paths.corruption_marker().exists()
-        || paths.wal_corruption_marker().exists()
-        || matches!(source.format, Format::Lmdb(_)) && verify::is_damaged(&source.path, &paths)?;
-    let survivor = block_on(survivor::read(&disk, &paths, applied, membership))?;
+    let is_damaged = paths.corruption_marker().exists() || verify::is_damaged(source, paths)?;
+    let survivor = block_on(survivor::read(&RealDisk::default(), paths, applied, membership))?;
     // The WAL may continue a received snapshot that has not replaced the store yet.
-    Ok(survivor.map(|survivor| match last {
-        Ok(LogPosition { term, index }) => Survivor { term, index, is_damaged, ..survivor },
-        Err(_) => Survivor { is_damaged, ..survivor },
+    Ok(survivor.map(|survivor| match wal.map(|wal| wal.last) {
+        Some(LogPosition { term, index }) => Survivor { term, index, is_damaged, ..survivor },
+        None => Survivor { is_damaged, ..survivor },
     }))
 }

@@ -18,7 +18,7 @@ use detcd_io::store::lmdb::pages::PageFile;
 use detcd_io::wal::{self, DecodeErrorKind, WalError, Watermark};
 
 use super::inspection::{Inspection, inspect_table};
-use super::source::{Source, locate_lmdb};
+use super::source::{self, Source, locate_lmdb};
 use super::{block_on, checksum, salvage};
 use crate::data_dir::member_paths;
 use crate::failure::{Exit, Outcome};
@@ -58,10 +58,7 @@ impl Verify {
             }
             None => verify_bbolt(&self.file, timeout, &mut inspection),
         };
-        match result {
-            Err(fault @ (Fault::StoreCorrupt { .. } | Fault::Corrupt { .. })) => inspection.report(fault.to_string()),
-            result => result?,
-        }
+        report_corruption(result, &mut inspection)?;
         if self.file.is_dir() {
             self.verify_data_dir(&mut inspection);
         }
@@ -93,15 +90,25 @@ impl Verify {
     }
 }
 
-/// Whether a detcd store, or the part of its WAL that a start needs, has any problem.
-pub(super) fn is_damaged(store: &Path, paths: &MemberPaths) -> Result<bool, Fault> {
+/// Whether a member's store, or the part of its WAL that a start needs, has any problem.
+pub(super) fn is_damaged(source: &Source, paths: &MemberPaths) -> Result<bool, Fault> {
     let mut inspection = Inspection::default();
-    match verify_lmdb(store, &mut inspection) {
-        Err(fault) if fault.is_store_corrupt() => return Ok(true),
-        result => result?,
-    }
+    let result = match source.format {
+        source::Format::Lmdb(_) => verify_lmdb(&source.path, &mut inspection),
+        _ => verify_rows(source, &mut inspection),
+    };
+    report_corruption(result, &mut inspection)?;
     let wal = block_on(check_needed_segments(&RealDisk::default(), paths, &mut inspection));
     Ok(wal.is_err() || 0 < inspection.problem_count)
+}
+
+/// Returns any other error.
+fn report_corruption(result: Result<(), Fault>, inspection: &mut Inspection) -> Result<(), Fault> {
+    match result {
+        Err(fault @ (Fault::StoreCorrupt { .. } | Fault::Corrupt { .. })) => inspection.report(fault.to_string()),
+        result => result?,
+    }
+    Ok(())
 }
 
 async fn verify_wal(disk: &RealDisk, paths: &MemberPaths, inspection: &mut Inspection) {
@@ -207,7 +214,10 @@ fn verify_bbolt(path: &Path, timeout: Duration, inspection: &mut Inspection) -> 
     }
     // etcd may have rebuilt its database from the WAL, next to a store that was never exported.
     let database = member_paths(path.to_owned(), None).etcd_store();
-    let source = Source::open(if database.exists() { &database } else { path }, timeout)?;
+    verify_rows(&Source::open(if database.exists() { &database } else { path }, timeout)?, inspection)
+}
+
+fn verify_rows(source: &Source, inspection: &mut Inspection) -> Result<(), Fault> {
     for name in source.bucket_names()? {
         source.scan(&name, &mut |key, value| {
             inspection.rows += 1;

@@ -119,13 +119,42 @@ fn survivor_with_a_truncated_store_is_listed_and_its_wal_can_be_replayed() {
     member.run("detcdctl put a 1");
     member.stop();
     let ranking = member.run("truncate -s 12288 d/member/lmdb/data.mdb; detcdutl survivors d old 2>&1");
-    for part in ["\nd     unusable", "Best survivor: old\n", "--from-data-dir"] {
+    for part in ["\nd     unusable", "Best survivor: old\n", "restore old --from-data-dir d\n"] {
         assert!(ranking.contains(part), "{ranking}");
     }
     member.assert_fails("detcdutl survivors typo old", 1, "is not a data directory");
     member.run("detcdutl snapshot restore old --from-data-dir d --data-dir r");
     member.start("--data-dir r");
     assert_eq!(member.run("detcdctl get a"), "a\n1\n");
+}
+
+#[test]
+fn survivor_without_a_store_is_advised_only_if_its_wal_is_the_newest() {
+    let mut member = Member::new();
+    member.run("detcdctl put a 1");
+    member.stop();
+    let ranking = member.run("cp -a d good; rm d/member/lmdb/data.mdb; detcdutl survivors d good 2>&1");
+    assert!(ranking.contains("\nd     unusable") && !ranking.contains("To keep them"), "{ranking}");
+    assert!(member.run("detcdutl survivors d 2>&1").contains("force it: its WAL can rebuild the store"));
+    member.start("--data-dir d --force-new-cluster");
+    assert_eq!(member.run("detcdctl get a"), "a\n1\n");
+}
+
+#[test]
+fn survivor_with_a_corrupt_etcd_database_is_not_intact() {
+    let mut member = Member::new();
+    member.run("detcdctl put a $(seq -s - 900)");
+    member.stop();
+    let ranking = member.run(
+        "detcdutl export --data-dir d --output-dir good; cp -a good page; cp -a good cut
+         truncate -s 8192 cut/member/snap/db
+         offset=$(grep -abo 1-2-3-4 page/member/snap/db | cut -d : -f 1)
+         dd if=/dev/zero of=page/member/snap/db bs=4096 seek=$((offset / 4096)) count=1 conv=notrunc
+         detcdutl survivors cut page good",
+    );
+    for part in ["\ngood  intact", "\npage  damaged", "\ncut   unusable"] {
+        assert!(ranking.contains(part), "{ranking}");
+    }
 }
 
 #[test]
