@@ -102,6 +102,21 @@ fn restore_from_killed_member_keeps_all_acknowledged_writes() {
 }
 
 #[test]
+fn restore_of_a_survivor_refuses_a_wal_that_is_older_than_its_own() {
+    let mut member = Member::new();
+    member.run("detcdctl put a 1");
+    member.stop();
+    member.run("cp -a d old");
+    member.start("--data-dir d");
+    member.run("detcdctl put a 2");
+    member.kill();
+    member.run("cp old/member/lmdb/data.mdb d/member/lmdb");
+    let restore = "detcdutl snapshot restore d --from-data-dir old --data-dir r";
+    member.assert_fails(restore, 1, "lacks the newest entries of d/member/wal");
+    member.run(&format!("{restore} --to-revision 2"));
+}
+
+#[test]
 fn data_that_was_set_aside_is_ranked_and_restored_with_its_wal() {
     let mut member = Member::new();
     member.stop();

@@ -17,6 +17,7 @@ use crate::command_line::number;
 use crate::data_dir::member_paths;
 use crate::failure::{Exit, Outcome};
 use crate::offline::source::Source;
+use crate::offline::wal_span::WalSpan;
 use crate::offline::{ToolError, checksum, refused};
 use crate::text::eprint_line;
 use crate::times::{self, RevisionTimes};
@@ -111,8 +112,24 @@ impl RestorePoint {
             let failure = Exit::ERROR.with_message(format!("there is no WAL in {}", replay_wal.display()));
             return Err(failure.hint("if the member ran with --wal-dir, pass that directory as --from-wal-dir"));
         }
+        if let Some(replay_wal) = replay_wal.as_ref().filter(|_| revision.is_none() && backup.is_dir()) {
+            refuse_older_wal(replay_wal, &member_paths(backup.to_owned(), None).wal_dir)?;
+        }
         Ok((revision, replay_wal))
     }
+}
+
+/// A killed member has its newest writes only in its own WAL, so replaying an older one instead would lose them.
+fn refuse_older_wal(replay_wal: &Path, own_wal: &Path) -> Outcome {
+    if replay_wal != own_wal
+        && let Ok(own) = WalSpan::read(own_wal)
+        && WalSpan::read(replay_wal).is_ok_and(|other| other.last < own.last)
+    {
+        let message = format!("{} lacks the newest entries of {}", replay_wal.display(), own_wal.display());
+        let hint = "omit --from-data-dir and --from-wal-dir to keep them, or choose a point with --to-revision";
+        return Err(Exit::ERROR.with_message(message).hint(hint));
+    }
+    Ok(())
 }
 
 fn revision_at(time: u64, member: &Path) -> Outcome<i64> {
