@@ -13,6 +13,7 @@ mod files;
 mod golden;
 mod http_proxy;
 mod member;
+mod omitted_writes;
 mod paths;
 mod point_in_time;
 mod preflight;

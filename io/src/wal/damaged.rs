@@ -223,7 +223,7 @@ async fn set_aside(disk: &impl Disk, path: &Path) -> Result<(), Fault> {
 }
 
 /// Whether only zeros follow the record at which `error` occurred, as in a WAL that merely ends early.
-pub(crate) async fn is_at_end(disk: &impl Disk, error: &DecodeError) -> bool {
+pub async fn is_at_end(disk: &impl Disk, error: &DecodeError) -> bool {
     let dir = super::parent(&error.file);
     let Ok(names) = list_segments(disk, dir).await else { return false };
     let check = async {

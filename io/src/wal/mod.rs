@@ -46,8 +46,7 @@ use detcd_core::ids::Index;
 use detcd_core::raft::{HardState, LogPosition, Sync, Write};
 
 pub use chain::has_header;
-pub(crate) use damaged::is_at_end;
-pub use damaged::{Keep, Verifier, read_intact, read_owner, replace, set_aside_up_to, verify_synced};
+pub use damaged::{Keep, Verifier, is_at_end, read_intact, read_owner, replace, set_aside_up_to, verify_synced};
 pub use entry::{Metadata, SnapshotRecord};
 pub use error::{DecodeError, DecodeErrorKind, WalError};
 pub use reader::{EntryReader, SCAN_BYTES};

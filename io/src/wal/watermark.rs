@@ -85,7 +85,7 @@ impl Watermark {
     }
 
     /// Whether the file is not the one that the member wrote.
-    pub(crate) async fn is_copy(self, disk: &impl Disk, dir: &Path) -> bool {
+    pub async fn is_copy(self, disk: &impl Disk, dir: &Path) -> bool {
         disk.stat(&dir.join(WATERMARK_FILE)).await.is_ok_and(|stat| stat.identity != self.identity)
     }
 

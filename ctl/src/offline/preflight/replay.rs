@@ -95,7 +95,7 @@ fn applied(source: &Source) -> Result<Index, Fault> {
 fn apply_until(store: &Store<Lmdb>, wal_dir: &Path, end: Index) -> Result<(), ToolError> {
     // The membership is not compared, because it depends on this setting.
     store.limit_learners(usize::MAX);
-    let (start, recovered) = (store.applied().index, read_wal_after(store, wal_dir)?);
+    let (start, recovered) = (store.applied().index, read_wal_after(store, wal_dir)?.0);
     let (mut reader, mut progress) = (wal::EntryReader::new(RealDisk::default(), wal_dir), Progress::new("replaying"));
     while store.applied().index < end {
         progress.bar(store.applied().index.0 - start.0, end.0 - start.0);

@@ -13,11 +13,11 @@ use detcd_io::boot::refusal::StartRefusal;
 use detcd_io::boot::url;
 
 use super::Restore;
+use super::forward::WalDirs;
 use crate::command_line::number;
 use crate::data_dir::member_paths;
 use crate::failure::{Exit, Outcome};
 use crate::offline::source::Source;
-use crate::offline::wal_span::WalSpan;
 use crate::offline::{ToolError, checksum, refused};
 use crate::text::eprint_line;
 use crate::times::{self, RevisionTimes};
@@ -95,7 +95,7 @@ pub(crate) fn parse_bump(text: &str) -> Result<i64, String> {
 impl RestorePoint {
     /// Returns the target revision and the WAL to replay. When the backup is a data directory, its own WAL is the
     /// default.
-    fn resolve(&self, backup: &Path) -> Outcome<(Option<i64>, Option<PathBuf>)> {
+    fn resolve(&self, backup: &Path) -> Outcome<(Option<i64>, Option<WalDirs>)> {
         let member = self.from_data_dir.as_deref().or_else(|| backup.is_dir().then_some(backup));
         let revision = match (self.to_time, member) {
             (None, _) => self.to_revision,
@@ -112,24 +112,18 @@ impl RestorePoint {
             let failure = Exit::ERROR.with_message(format!("there is no WAL in {}", replay_wal.display()));
             return Err(failure.hint("if the member ran with --wal-dir, pass that directory as --from-wal-dir"));
         }
-        if let Some(replay_wal) = replay_wal.as_ref().filter(|_| revision.is_none() && backup.is_dir()) {
-            refuse_older_wal(replay_wal, &member_paths(backup.to_owned(), None).wal_dir)?;
-        }
-        Ok((revision, replay_wal))
+        Ok((revision, replay_wal.map(|replayed| WalDirs { own: self.own_wal(backup, &replayed), replayed })))
     }
-}
 
-/// A killed member has its newest writes only in its own WAL, so replaying an older one instead would lose them.
-fn refuse_older_wal(replay_wal: &Path, own_wal: &Path) -> Outcome {
-    if replay_wal != own_wal
-        && let Ok(own) = WalSpan::read(own_wal)
-        && WalSpan::read(replay_wal).is_ok_and(|other| other.last < own.last)
-    {
-        let message = format!("{} lacks the newest entries of {}", replay_wal.display(), own_wal.display());
-        let hint = "omit --from-data-dir and --from-wal-dir to keep them, or choose a point with --to-revision";
-        return Err(Exit::ERROR.with_message(message).hint(hint));
+    /// The WAL of a data directory, unless that is `replayed`.
+    fn own_wal(&self, backup: &Path, replayed: &Path) -> Option<PathBuf> {
+        let is_same =
+            |one: &Path, other: &Path| one.canonicalize().is_ok_and(|one| other.canonicalize().ok() == Some(one));
+        let own = member_paths(backup.to_owned(), None).wal_dir;
+        // Without another member's directory, --from-wal-dir names this member's separate WAL.
+        let is_separate = !own.exists() && self.from_data_dir.as_ref().is_none_or(|member| is_same(member, backup));
+        (backup.is_dir() && !is_separate && !is_same(&own, replayed)).then_some(own)
     }
-    Ok(())
 }
 
 fn revision_at(time: u64, member: &Path) -> Outcome<i64> {

@@ -7,14 +7,16 @@
 //! - [`arguments`]: the command line.
 //! - This file.
 //! - `forward`: replays a WAL on top of the backup.
+//! - `omissions`: finds the writes that a replay would omit.
 //! - `rewrite`: rewrites the rows for the new cluster.
 
 pub(super) mod arguments;
 pub(super) mod forward;
+mod omissions;
 mod rewrite;
 
 use std::fs::{File, TryLockError};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use detcd_core::ids::{Index, Term};
 use detcd_core::membership::Membership;
@@ -30,6 +32,7 @@ use detcd_io::snap::{self, Snapshot};
 use detcd_io::wal::{self, SnapshotRecord};
 use detcd_proto::raftpb::ConfState;
 
+use self::forward::WalDirs;
 use crate::offline::checksum::Checksum;
 use crate::offline::source::{FlockGuard, Source};
 use crate::offline::{ToolError, block_on, refused, remove_dir_if_exists, rename_durably};
@@ -50,7 +53,7 @@ pub(super) struct Restore {
     /// The last revision to keep; `None` keeps all.
     revision: Option<i64>,
     /// A WAL to replay on top of the backup.
-    replay_wal: Option<PathBuf>,
+    replay_wal: Option<WalDirs>,
 }
 
 impl Restore {
@@ -160,7 +163,7 @@ impl Restore {
         let position = LogPosition { term: Term(1), index: Index(initial_members.len() as u64) };
         let scratch = staged.join("replayed");
         if let Some(replay_wal) = &self.replay_wal {
-            source = forward::roll_forward(&source, replay_wal, self.revision.unwrap_or(i64::MAX), &scratch)?;
+            source = forward::roll_forward(&source, replay_wal, self.revision, &scratch)?;
         }
         let revision = rewrite::write_database(&source, self, position, &snap_dir.join("db"))?;
         drop(source);

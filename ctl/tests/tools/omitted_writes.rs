@@ -1,0 +1,134 @@
+//! Tests that a restore which replays a WAL never omits acknowledged writes silently, and of the advice that leads to it.
+
+use detcd_core::ids::Term;
+use detcd_core::raft::{Configuration, Entry, EntryKind, HardState, LogPosition, Snapshot, Sync, Write};
+use detcd_ctl::offline::block_on;
+use detcd_io::disk::RealDisk;
+use detcd_io::wal::{Options, Wal};
+
+use crate::member::Member;
+
+/// Leaves the directories `v1`, `v2` and `v3`, whose last write to the key `k` is `value1`, `value2` and `value3`. All
+/// have the store of `v1`, as if their members had been killed before a commit.
+fn survivors() -> Member {
+    let mut member = Member::stopped();
+    for version in 1..=3 {
+        member.start("--data-dir d");
+        member.run(&format!("detcdctl put k value{version}"));
+        member.stop();
+        member.run(&format!("cp -a d v{version}"));
+    }
+    member.run("for v in v2 v3; do cp v1/member/lmdb/data.mdb $v/member/lmdb; rm -f $v/member/key-index; done");
+    member
+}
+
+fn corrupt_wal(member: &Member, directory: &str, value: &str) {
+    member.run(&format!("LC_ALL=C sed -i s/{value}/VALUE0/ {directory}/member/wal/*.wal"));
+}
+
+/// Runs a restore, and returns its messages and the restored value of `k`.
+fn restore(member: &mut Member, arguments: &str) -> (String, String) {
+    let messages = member.run(&format!("rm -rf r; detcdutl snapshot restore --data-dir r {arguments} 2>&1"));
+    member.start("--data-dir r");
+    let value = member.run("detcdctl get k --print-value-only").trim().to_owned();
+    member.kill();
+    (messages, value)
+}
+
+#[track_caller]
+fn assert_refused(member: &Member, arguments: &str, cause: &str) {
+    member.assert_fails(&format!("detcdutl snapshot restore --data-dir refused {arguments}"), 1, cause);
+    assert!(!member.path("refused").exists());
+}
+
+#[test]
+fn older_wal_is_refused_if_the_corrupt_one_has_later_intact_entries() {
+    let mut member = survivors();
+    corrupt_wal(&member, "v3", "value3");
+    assert_refused(&member, "v3 --from-data-dir v1", "start its member with --force-new-cluster");
+    member.start("--data-dir v3 --force-new-cluster");
+    assert_eq!(member.run("detcdctl get k"), "k\nvalue2\n");
+}
+
+#[test]
+fn older_wal_is_refused_if_the_corrupt_one_was_synced_further() {
+    let mut member = survivors();
+    corrupt_wal(&member, "v3", "value2");
+    assert_refused(&member, "v3 --from-data-dir v2", "accept the loss with --to-revision 3\n");
+    assert_eq!(restore(&mut member, "v3 --from-data-dir v2 --to-revision 3").1, "value2");
+}
+
+#[test]
+fn newest_wal_replaces_a_corrupt_one_with_a_warning() {
+    let mut member = survivors();
+    corrupt_wal(&member, "v2", "value2");
+    for _ in ["with a watermark", "without one, as in etcd"] {
+        let (messages, value) = restore(&mut member, "v2 --from-data-dir v3");
+        assert!(messages.contains("Warning: cannot check v2/member/wal") && value == "value3", "{messages}{value}");
+        member.run("rm -f v2/member/wal/watermark.tmp");
+    }
+}
+
+#[test]
+fn restore_warns_only_if_it_has_not_seen_a_separate_wal() {
+    let mut member = survivors();
+    member.run("mv v3/member/wal w");
+    assert!(restore(&mut member, "v3 --from-data-dir v2").0.contains("its WAL may have later writes"));
+    for arguments in ["v3 --from-wal-dir w", "v3 --from-data-dir ./v3/ --from-wal-dir w", "v2 --from-wal-dir w"] {
+        let (messages, value) = restore(&mut member, arguments);
+        assert!(!messages.contains("Warning") && value == "value3", "{arguments}: {messages}{value}");
+    }
+}
+
+#[test]
+fn wal_without_its_synced_tail_is_refused_unless_it_is_a_live_copy() {
+    let mut member = survivors();
+    member.run("truncate -s $(grep -abo value3 d/member/wal/*.wal | cut -d: -f1) d/member/wal/*.wal");
+    member.run("cp v1/member/lmdb/data.mdb d/member/lmdb; cp -r d copy");
+    for arguments in ["d", "v1 --from-data-dir d"] {
+        assert_refused(&member, arguments, "accept the loss with --to-revision 3\n");
+    }
+    let (messages, value) = restore(&mut member, "copy");
+    assert!(messages.contains("the newest writes may be missing") && value == "value2", "{messages}{value}");
+}
+
+#[test]
+fn copied_wal_with_a_zeroed_sector_is_refused() {
+    let mut member = Member::new();
+    member.run("detcdctl snapshot save b; detcdctl put k $(seq -s - 900); detcdctl put k later");
+    member.stop();
+    member.run(
+        "cp -r d/member/wal w; sector=$(($(grep -abo -e -500-501 w/*.wal | cut -d: -f1) / 512))
+         dd if=/dev/zero of=$(echo w/*.wal) bs=512 seek=$sector count=1 conv=notrunc",
+    );
+    assert_refused(&member, "b --from-wal-dir w", "accept the loss with --to-revision 1\n");
+}
+
+/// Appends what a follower writes when a new leader sends it a snapshot, `ahead` entries after the end of its log.
+/// Without that distance, the snapshot replaces the last entry, and another entry follows.
+fn receive_snapshot(member: &Member, directory: &str, ahead: u64) {
+    let options = Options::new(member.path(&format!("{directory}/member/wal")));
+    let (mut wal, log) = block_on(Wal::open(RealDisk::default(), options, LogPosition::ZERO)).unwrap();
+    let (mut index, term) = (log.last(LogPosition::ZERO).index, Term(log.hard_state.term.0 + 1));
+    index.0 += ahead;
+    let next = Entry { term, index: index.next(), kind: EntryKind::Normal, payload: Vec::new().into() };
+    let configuration = Configuration::of_voters([log.metadata.member]);
+    wal.append(&Write {
+        snapshot: Some(Snapshot { mark: LogPosition::new(index, term), configuration }),
+        entries: Vec::from_iter((ahead == 0).then_some(next)),
+        hard_state: Some(HardState { term, vote: None, commit: index }),
+        sync: Sync::Required,
+    });
+    block_on(wal.close()).unwrap();
+}
+
+#[test]
+fn replay_does_not_pass_a_snapshot_from_the_leader() {
+    let mut member = survivors();
+    receive_snapshot(&member, "v2", 100);
+    receive_snapshot(&member, "v3", 0);
+    for arguments in ["v2", "v1 --from-data-dir v2", "v1 --from-data-dir v3", "v1 --from-data-dir v3 --to-revision 4"] {
+        assert_refused(&member, arguments, "which its member received as a snapshot");
+    }
+    assert_eq!(restore(&mut member, "v1 --from-data-dir v3 --to-revision 3").1, "value2");
+}
