@@ -90,8 +90,14 @@ impl Verify {
     }
 }
 
-/// Whether a member's store, or the part of its WAL that a start needs, has any problem.
-pub(super) fn is_damaged(source: &Source, paths: &MemberPaths) -> Result<bool, Fault> {
+/// Which of a member's files have any problem.
+pub(super) struct Damage {
+    pub(super) in_store: bool,
+    /// Only the part that a start needs counts.
+    pub(super) in_wal: bool,
+}
+
+pub(super) fn find_damage(source: &Source, paths: &MemberPaths) -> Result<Damage, Fault> {
     let mut inspection = Inspection::default();
     let result = match source.format {
         source::Format::Lmdb(_) => verify_lmdb(&source.path, &mut inspection),
@@ -99,7 +105,7 @@ pub(super) fn is_damaged(source: &Source, paths: &MemberPaths) -> Result<bool, F
     };
     report_corruption(result, &mut inspection)?;
     let wal = block_on(check_needed_segments(&RealDisk::default(), paths, &mut inspection));
-    Ok(wal.is_err() || 0 < inspection.problem_count)
+    Ok(Damage { in_store: 0 < inspection.problem_count || paths.corruption_marker().exists(), in_wal: wal.is_err() })
 }
 
 /// Returns any other error.

@@ -13,6 +13,7 @@ pub(super) struct WalSpan {
     /// The newest snapshot record. Zero if the WAL alone can rebuild the store.
     pub(super) base: LogPosition,
     pub(super) last: LogPosition,
+    pub(super) cluster: u64,
 }
 
 impl WalSpan {
@@ -22,7 +23,8 @@ impl WalSpan {
         block_on(async {
             let base = wal::newest_snapshot_record(&disk, dir).await?.map_or(LogPosition::ZERO, |it| it.position);
             wal::verify_synced(&disk, dir, base.index).await?;
-            Ok(Self { base, last: wal::read_within(&disk, dir, base, 0).await?.last(base) })
+            let log = wal::read_within(&disk, dir, base, 0).await?;
+            Ok(Self { base, last: log.last(base), cluster: log.metadata.cluster })
         })
     }
 }

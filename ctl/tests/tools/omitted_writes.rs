@@ -6,7 +6,7 @@ use detcd_ctl::offline::block_on;
 use detcd_io::disk::RealDisk;
 use detcd_io::wal::{Options, Wal};
 
-use crate::member::Member;
+use crate::member::{Member, eventually};
 
 /// Leaves the directories `v1`, `v2` and `v3`, whose last write to the key `k` is `value1`, `value2` and `value3`. All
 /// have the store of `v1`, as if their members had been killed before a commit.
@@ -131,4 +131,58 @@ fn replay_does_not_pass_a_snapshot_from_the_leader() {
         assert_refused(&member, arguments, "which its member received as a snapshot");
     }
     assert_eq!(restore(&mut member, "v1 --from-data-dir v3 --to-revision 3").1, "value2");
+}
+
+#[test]
+fn ranking_prefers_later_entries_in_a_corrupt_wal_to_a_replay() {
+    let member = survivors();
+    corrupt_wal(&member, "v3", "value3");
+    member.run("rm v2/member/lmdb/data.mdb");
+    let ranking = member.run("detcdutl survivors v1 v2 v3 2>&1");
+    assert!(ranking.contains("Best survivor: v3\n") && !ranking.contains("To keep them"), "{ranking}");
+
+    let ranking = member.run("touch v3/member/corrupt; detcdutl survivors v1 v2 v3 2>&1");
+    for part in ["v3 has the newest entries, so try to force it first", "restore v1 --from-data-dir v2\n"] {
+        assert!(ranking.contains(part), "{ranking}");
+    }
+}
+
+#[test]
+fn advised_command_joins_an_intact_store_and_a_separate_wal() {
+    let mut member = survivors();
+    corrupt_wal(&member, "v2", "value2");
+    member.run("rm v3/member/lmdb/data.mdb; mv v3/member/wal 'the wal'");
+    let ranking = member.run("detcdutl survivors v2 v3 2>&1");
+    assert!(ranking.contains("v3/member/wal: there is no WAL; if it is elsewhere, pass --wal-dir"), "{ranking}");
+    let ranking = member.run("detcdutl survivors v2 v3 --wal-dir v2/member/wal --wal-dir 'the wal' 2>&1");
+    let arguments = ranking.split_once("use detcdutl snapshot restore ").expect(&ranking).1.trim_end();
+    assert_eq!(restore(&mut member, arguments).1, "value3");
+}
+
+#[test]
+fn ranking_does_not_advise_the_wal_of_an_earlier_generation_or_another_cluster() {
+    let mut member = survivors();
+    member.start("--data-dir other --initial-cluster-token other");
+    member.run("detcdctl put k 1; detcdctl put k 2");
+    member.stop();
+    member.run("rm v3/member/lmdb/data.mdb other/member/lmdb/data.mdb; echo 7 >v2/member/generation");
+    for directories in ["v2 v3", "v1 other"] {
+        let ranking = member.run(&format!("detcdutl survivors {directories} 2>&1"));
+        assert!(ranking.contains(" unusable\n") && !ranking.contains("To keep them"), "{ranking}");
+    }
+}
+
+#[test]
+fn ranking_advises_a_backup_if_no_store_is_left() {
+    let mut member = Member::stopped();
+    member.start("--data-dir d --snapshot-count 1");
+    member.run("detcdctl snapshot save b");
+    eventually(|| {
+        member.run("detcdctl put k value");
+        member.read("log").contains("saved snapshot to disk")
+    });
+    member.stop();
+    let ranking = member.run("rm d/member/lmdb/data.mdb; detcdutl survivors d 2>&1");
+    assert!(ranking.contains("restore a backup with --from-data-dir d\n"), "{ranking}");
+    assert_eq!(restore(&mut member, "b --from-data-dir d").1, "value");
 }
