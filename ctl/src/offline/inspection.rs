@@ -29,6 +29,8 @@ pub(super) struct Inspection {
     /// The store's applied index, if it is known.
     pub(super) applied: Option<u64>,
     pub(super) applied_term: u64,
+    /// The applied index of etcd's database, for which `applied` is not set.
+    pub(super) database_applied: u64,
     /// The newest revision that has an intact row.
     pub(super) revision: i64,
 }

@@ -8,6 +8,7 @@
 //! - `source`: reads the rows of any store.
 //! - One file per command.
 //! - `inspection` and `salvage`: read a corrupt store, for `verify`.
+//! - `continuation`: reads the entries that follow a store, for restores and `replay_advice`.
 //! - `bbolt_copy`, `lmdb_copy` and [`database`]: write stores.
 
 mod archive_source;
@@ -15,6 +16,7 @@ mod backup;
 mod bbolt_copy;
 mod checksum;
 pub mod cli;
+mod continuation;
 mod defrag;
 mod direct_writer;
 pub mod export;
@@ -24,6 +26,7 @@ mod inspection;
 mod lmdb_copy;
 mod migrate;
 mod preflight;
+mod replay_advice;
 mod restore;
 mod salvage;
 mod source;

@@ -11,7 +11,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use detcd_backup::replay::Replay;
+use detcd_core::ids::{Index, Term};
 use detcd_core::mvcc::KeyValue;
+use detcd_core::raft::LogPosition;
 use detcd_io::bbolt::read::Reader;
 use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::boot::rollback;
@@ -30,6 +32,8 @@ use crate::data_dir::member_paths;
 use crate::text::eprint_line;
 
 pub(super) const LMDB_FILE: &str = "data.mdb";
+/// A timeout with which a locked source fails at once, without a message.
+pub(super) const NO_WAIT: Duration = Duration::from_nanos(1);
 const LMDB_MAGIC: [u8; 4] = 0xBEEF_C0DE_u32.to_ne_bytes();
 const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
 
@@ -217,6 +221,15 @@ impl Source {
         Ok(row)
     }
 
+    /// The position of the last applied entry.
+    pub(super) fn applied(&self) -> Result<LogPosition, Fault> {
+        let number = |key| {
+            let row = self.row(Bucket::Meta, key)?.unwrap_or_default();
+            Ok::<_, Fault>(row.first_chunk().copied().map_or(0, u64::from_be_bytes))
+        };
+        Ok(LogPosition::new(Index(number(buckets::APPLIED_INDEX)?), Term(number(buckets::APPLIED_TERM)?)))
+    }
+
     /// The compaction revision, or zero if nothing was compacted.
     pub(super) fn compacted(&self) -> Result<i64, Fault> {
         let mut newest = 0;
@@ -313,6 +326,9 @@ pub(super) fn invalid_store(path: &Path, cause: impl Into<String>) -> Fault {
 fn wait_for_lock(path: &Path, timeout: Duration, try_lock: impl Fn() -> std::io::Result<bool>) -> Result<(), Fault> {
     let mut wait_started = None;
     while !try_lock().map_err(Fault::disk("lock", path))? {
+        if timeout == NO_WAIT {
+            return Err(Fault::Locked { path: path.to_owned() });
+        }
         let since = wait_started.get_or_insert_with(|| {
             eprint_line(format!("Waiting for the process that locks {} to exit", path.display()));
             Instant::now()

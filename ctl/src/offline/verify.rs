@@ -144,13 +144,12 @@ async fn check_needed_segments(
     check_store_is_recent(paths, base.index.0, inspection);
     wal::verify_synced(disk, dir, base.index).await?;
     let last = wal::read_within(disk, dir, base, 0).await?.last(base).index.0;
-    match inspection.applied.zip(Watermark::read(disk, dir).await?) {
-        Some((applied, watermark)) if last.max(watermark.inherited.0) < applied => {
-            let cause = DecodeErrorKind::BehindStore { last, applied }.to_string();
-            Err(Fault::Inconsistent { path: dir.clone(), cause }.into())
-        }
-        _ => Ok(()),
+    let applied = inspection.applied.unwrap_or(inspection.database_applied);
+    if last.max(Watermark::read(disk, dir).await?.map_or(0, |watermark| watermark.inherited.0)) < applied {
+        let cause = DecodeErrorKind::BehindStore { last, applied }.to_string();
+        return Err(Fault::Inconsistent { path: dir.clone(), cause }.into());
     }
+    Ok(())
 }
 
 /// What `--force-new-cluster` keeps and loses of a corrupt WAL.
@@ -235,6 +234,7 @@ fn verify_rows(source: &Source, inspection: &mut Inspection) -> Result<(), Fault
             Ok(())
         })?;
     }
+    inspection.database_applied = source.applied()?.index.0;
     Ok(())
 }
 

@@ -1,10 +1,10 @@
 //! Tests that a restore which replays a WAL never omits acknowledged writes silently, and of the advice that leads to it.
 
-use detcd_core::ids::Term;
-use detcd_core::raft::{Configuration, Entry, EntryKind, HardState, LogPosition, Snapshot, Sync, Write};
+use detcd_core::ids::{Index, Term};
+use detcd_core::raft::{Configuration, Entry, HardState, LogPosition, Snapshot, Sync, Write};
 use detcd_ctl::offline::block_on;
 use detcd_io::disk::RealDisk;
-use detcd_io::wal::{Options, Wal};
+use detcd_io::wal::{EMPTY_WRITE, Options, Wal};
 
 use crate::member::{Member, eventually};
 
@@ -45,17 +45,18 @@ fn assert_refused(member: &Member, arguments: &str, cause: &str) {
 fn older_wal_is_refused_if_the_corrupt_one_has_later_intact_entries() {
     let mut member = survivors();
     corrupt_wal(&member, "v3", "value3");
-    assert_refused(&member, "v3 --from-data-dir v1", "start its member with --force-new-cluster");
-    member.start("--data-dir v3 --force-new-cluster");
-    assert_eq!(member.run("detcdctl get k"), "k\nvalue2\n");
+    assert_refused(&member, "v3 --from-data-dir v1", "To keep the writes, omit --from-data-dir");
+    assert_refused(&member, "v3", "crc mismatch");
+    let (messages, value) = restore(&mut member, "v3 --accept-data-loss");
+    assert!(messages.contains("Warning: v3/member/wal: ") && value == "value2", "{messages}{value}");
 }
 
 #[test]
 fn older_wal_is_refused_if_the_corrupt_one_was_synced_further() {
     let mut member = survivors();
     corrupt_wal(&member, "v3", "value2");
-    assert_refused(&member, "v3 --from-data-dir v2", "accept the loss with --to-revision 3\n");
-    assert_eq!(restore(&mut member, "v3 --from-data-dir v2 --to-revision 3").1, "value2");
+    assert_refused(&member, "v3 --from-data-dir v2", "but v3/member/wal had entry");
+    assert_eq!(restore(&mut member, "v3 --from-data-dir v2 --accept-data-loss").1, "value2");
 }
 
 #[test]
@@ -86,10 +87,10 @@ fn wal_without_its_synced_tail_is_refused_unless_it_is_a_live_copy() {
     member.run("truncate -s $(grep -abo value3 d/member/wal/*.wal | cut -d: -f1) d/member/wal/*.wal");
     member.run("cp v1/member/lmdb/data.mdb d/member/lmdb; cp -r d copy");
     for arguments in ["d", "v1 --from-data-dir d"] {
-        assert_refused(&member, arguments, "accept the loss with --to-revision 3\n");
+        assert_refused(&member, arguments, "records are lost");
     }
     let (messages, value) = restore(&mut member, "copy");
-    assert!(messages.contains("the newest writes may be missing") && value == "value2", "{messages}{value}");
+    assert!(messages.contains("The newest writes may be missing") && value == "value2", "{messages}{value}");
 }
 
 #[test]
@@ -101,22 +102,63 @@ fn copied_wal_with_a_zeroed_sector_is_refused() {
         "cp -r d/member/wal w; sector=$(($(grep -abo -e -500-501 w/*.wal | cut -d: -f1) / 512))
          dd if=/dev/zero of=$(echo w/*.wal) bs=512 seek=$sector count=1 conv=notrunc",
     );
-    assert_refused(&member, "b --from-wal-dir w", "accept the loss with --to-revision 1\n");
+    assert_refused(&member, "b --from-wal-dir w", "records are lost");
 }
 
-/// Appends what a follower writes when a new leader sends it a snapshot, `ahead` entries after the end of its log.
-/// Without that distance, the snapshot replaces the last entry, and another entry follows.
+#[test]
+fn accepted_loss_keeps_the_users_after_the_last_intact_revision() {
+    let mut member = Member::new();
+    member.run("detcdctl snapshot save b; detcdctl put k value1; detcdctl user add ann:pw; detcdctl put k value2");
+    member.stop();
+    corrupt_wal(&member, "d", "value2");
+    assert_eq!(restore(&mut member, "b --from-data-dir d --accept-data-loss").1, "value1");
+    member.start("--data-dir r");
+    assert_eq!(member.run("detcdctl user list"), "ann\n");
+}
+
+#[test]
+fn store_that_is_ahead_of_its_wal_is_reported_and_restored() {
+    let mut member = survivors();
+    member.run("detcdutl export --data-dir d --output-dir etcd");
+    for ahead in ["d", "etcd"] {
+        let wal = format!("{ahead}/member/wal");
+        member.run(&format!("truncate -s $(grep -abo value3 {wal}/*.wal | cut -d: -f1) {wal}/*.wal"));
+        member.run(&format!("rm -f {wal}/watermark.tmp"));
+        assert!(member.run(&format!("! detcdutl verify {ahead}")).contains("but the store has applied entry"));
+        let ranking = member.run(&format!("detcdutl survivors v3 {ahead}"));
+        let row = |name: &str| ranking.lines().find_map(|row| row.strip_prefix(name)).unwrap().trim_start();
+        assert_eq!(row(ahead), row("v3").replace("intact ", "damaged"));
+        assert_refused(&member, &format!("v1 --from-data-dir {ahead}"), &format!("restore {ahead} itself"));
+        let (messages, value) = restore(&mut member, ahead);
+        assert!(messages.contains("the WAL ends before the store") && value == "value3", "{messages}{value}");
+    }
+    assert_refused(&member, "d --from-data-dir v2", "does not continue this backup");
+}
+
+#[test]
+fn wal_of_a_running_member_is_replayed_without_a_warning() {
+    let member = Member::new();
+    member.run("detcdctl snapshot save b; detcdctl put k value");
+    let messages = member.run("detcdutl snapshot restore b --from-data-dir d --data-dir r 2>&1");
+    assert!(messages.starts_with("added member") && messages.contains("at revision 2 "), "{messages}");
+}
+
+/// Appends what a leader writes when it is deposed: a put that is never committed, a snapshot from its successor that
+/// is `ahead` entries after that put, and one more entry.
 fn receive_snapshot(member: &Member, directory: &str, ahead: u64) {
     let options = Options::new(member.path(&format!("{directory}/member/wal")));
     let (mut wal, log) = block_on(Wal::open(RealDisk::default(), options, LogPosition::ZERO)).unwrap();
-    let (mut index, term) = (log.last(LogPosition::ZERO).index, Term(log.hard_state.term.0 + 1));
-    index.0 += ahead;
-    let next = Entry { term, index: index.next(), kind: EntryKind::Normal, payload: Vec::new().into() };
-    let configuration = Configuration::of_voters([log.metadata.member]);
+    let last = log.entries.last().unwrap();
+    let put = log.entries.iter().rfind(|entry| entry.payload.windows(5).any(|bytes| bytes == b"value")).unwrap();
     wal.append(&Write {
-        snapshot: Some(Snapshot { mark: LogPosition::new(index, term), configuration }),
-        entries: Vec::from_iter((ahead == 0).then_some(next)),
-        hard_state: Some(HardState { term, vote: None, commit: index }),
+        entries: vec![Entry { index: last.index.next(), term: last.term, ..put.clone() }],
+        ..EMPTY_WRITE
+    });
+    let mark = LogPosition::new(Index(last.index.0 + 1 + ahead), Term(last.term.0 + 10));
+    wal.append(&Write {
+        snapshot: Some(Snapshot { mark, configuration: Configuration::of_voters([log.metadata.member]) }),
+        entries: vec![Entry { term: mark.term, index: mark.index.next(), ..put.clone() }],
+        hard_state: Some(HardState { term: mark.term, vote: None, commit: mark.index }),
         sync: Sync::Required,
     });
     block_on(wal.close()).unwrap();
@@ -125,12 +167,33 @@ fn receive_snapshot(member: &Member, directory: &str, ahead: u64) {
 #[test]
 fn replay_does_not_pass_a_snapshot_from_the_leader() {
     let mut member = survivors();
-    receive_snapshot(&member, "v2", 100);
-    receive_snapshot(&member, "v3", 0);
-    for arguments in ["v2", "v1 --from-data-dir v2", "v1 --from-data-dir v3", "v1 --from-data-dir v3 --to-revision 4"] {
-        assert_refused(&member, arguments, "which its member received as a snapshot");
+    for (directory, ahead, committed) in [("v2", 100, 3), ("v3", 0, 4)] {
+        receive_snapshot(&member, directory, ahead);
+        let replay = format!("v1 --from-data-dir {directory}");
+        for arguments in [directory, &replay, &format!("{replay} --to-revision {}", committed + 1)] {
+            assert_refused(&member, arguments, "which its member received as a snapshot");
+        }
+        for flag in [&format!("--to-revision {committed}"), "--accept-data-loss"] {
+            let messages = restore(&mut member, &format!("{replay} {flag}")).0;
+            assert!(messages.contains(&format!("restored snapshot at revision {committed} ")), "{messages}");
+        }
     }
-    assert_eq!(restore(&mut member, "v1 --from-data-dir v3 --to-revision 3").1, "value2");
+}
+
+#[test]
+fn ranking_advises_only_a_restore_that_works() {
+    let mut member = survivors();
+    member.run("cp -a v1 far");
+    receive_snapshot(&member, "far", 100);
+    member.run("rm far/member/lmdb/data.mdb v3/member/lmdb/data.mdb");
+    corrupt_wal(&member, "v3", "value3");
+    let ranking = member.run("detcdutl survivors v1 v3 far 2>&1");
+    assert!(ranking.contains("restore a recent backup with --from-data-dir far\n"), "{ranking}");
+    assert_eq!(restore(&mut member, advised_arguments(&ranking)).1, "value2");
+}
+
+fn advised_arguments(ranking: &str) -> &str {
+    ranking.split_once("use detcdutl snapshot restore ").expect(ranking).1.trim_end()
 }
 
 #[test]
@@ -142,9 +205,7 @@ fn ranking_prefers_later_entries_in_a_corrupt_wal_to_a_replay() {
     assert!(ranking.contains("Best survivor: v3\n") && !ranking.contains("To keep them"), "{ranking}");
 
     let ranking = member.run("touch v3/member/corrupt; detcdutl survivors v1 v2 v3 2>&1");
-    for part in ["v3 has the newest entries, so try to force it first", "restore v1 --from-data-dir v2\n"] {
-        assert!(ranking.contains(part), "{ranking}");
-    }
+    assert!(ranking.ends_with("restore v1 --from-data-dir v3 --accept-data-loss\n"), "{ranking}");
 }
 
 #[test]
@@ -155,8 +216,7 @@ fn advised_command_joins_an_intact_store_and_a_separate_wal() {
     let ranking = member.run("detcdutl survivors v2 v3 2>&1");
     assert!(ranking.contains("v3/member/wal: there is no WAL; if it is elsewhere, pass --wal-dir"), "{ranking}");
     let ranking = member.run("detcdutl survivors v2 v3 --wal-dir v2/member/wal --wal-dir 'the wal' 2>&1");
-    let arguments = ranking.split_once("use detcdutl snapshot restore ").expect(&ranking).1.trim_end();
-    assert_eq!(restore(&mut member, arguments).1, "value3");
+    assert_eq!(restore(&mut member, advised_arguments(&ranking)).1, "value3");
 }
 
 #[test]
@@ -183,6 +243,6 @@ fn ranking_advises_a_backup_if_no_store_is_left() {
     });
     member.stop();
     let ranking = member.run("rm d/member/lmdb/data.mdb; detcdutl survivors d 2>&1");
-    assert!(ranking.contains("restore a backup with --from-data-dir d\n"), "{ranking}");
+    assert!(ranking.contains("restore a recent backup with --from-data-dir d\n"), "{ranking}");
     assert_eq!(restore(&mut member, "b --from-data-dir d").1, "value");
 }

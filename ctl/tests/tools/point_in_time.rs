@@ -42,9 +42,8 @@ fn advice_for_a_damaged_wal_restores_a_revision_before_the_damage() {
         member.run("rm -rf r w; cp -r d/member/wal w; touch w/0000000000000001-0000000000000099.wal");
         member.run(&format!("{damage} w/*00.wal"));
         let restore = "detcdutl snapshot restore b --data-dir r --from-wal-dir w --to-revision 2";
-        let error = member.run(&format!("! {restore} 2>&1"));
-        let bytes = error.split_once("truncate that segment to ").expect(&error).1.split(' ').next().unwrap();
-        member.run(&format!("truncate -s {bytes} w/*00.wal; rm w/*99.wal; {restore}"));
+        member.assert_fails(restore, 1, "add --accept-data-loss");
+        member.run(&format!("{restore} --accept-data-loss"));
         member.start("--data-dir r");
         assert_eq!(member.run("detcdctl get k --print-value-only").trim(), "intact");
     }
@@ -59,8 +58,8 @@ fn advice_for_a_damaged_wal_rolls_a_newer_backup_forward() {
     member.kill();
     member.run("cp -r d/member/wal w; LC_ALL=C sed -zi s/damaged/Damaged/ w/*00.wal");
     let restore = "detcdutl snapshot restore b --data-dir r --from-wal-dir w --to-revision 58";
-    member.assert_fails(restore, 1, "remove it and the earlier ones");
-    member.run(&format!("rm w/*00.wal; {restore}"));
+    member.assert_fails(restore, 1, "add --accept-data-loss");
+    member.run(&format!("{restore} --accept-data-loss; rm w/*00.wal; {restore} --data-dir trimmed"));
     member.start("--data-dir r");
     assert_eq!(member.run("detcdctl get k --print-value-only").trim(), "intact");
 }

@@ -148,7 +148,7 @@ impl BootError {
             Self::Fault(fault) | Self::Wal(WalError::Fault(fault)) => fault.hint().to_owned(),
             Self::Wal(WalError::Exists { .. }) => String::new(),
             Self::Wal(_) | Self::Malformed(_) => {
-                format!("{CORRUPTION_HINT}, or start once with --force-new-cluster to keep what is intact (detcdutl verify shows what that loses)")
+                format!("{CORRUPTION_HINT}, or start once with --force-new-cluster to keep what is intact (detcdutl verify shows what that loses); for etcd's directory, use detcdutl snapshot restore --accept-data-loss instead")
             }
         }
     }

@@ -51,7 +51,7 @@ pub use entry::{Metadata, SnapshotRecord};
 pub use error::{DecodeError, DecodeErrorKind, WalError};
 pub use reader::{EntryReader, SCAN_BYTES};
 pub use recover::{
-    AppliedFloor, Opened, newest_snapshot_record, read, read_newest, read_within, snapshot_records,
+    AppliedFloor, Opened, newest_snapshot_record, read, read_continuous, read_newest, read_within, snapshot_records,
     snapshot_records_from,
 };
 pub use repair::{RepairOutcome, repair};

@@ -150,6 +150,24 @@ pub async fn read_within<D: Disk>(
     read_from(disk, dir, start, resident_bytes_max).await.map(|(recovered, _)| recovered)
 }
 
+/// Like [`read_within`], for a `start` that need not be the newest snapshot record. If the member has received a later
+/// snapshot, returns the log as it was before, and the snapshot's position.
+pub async fn read_continuous<D: Disk>(
+    disk: &D,
+    dir: &Path,
+    start: LogPosition,
+    resident_bytes_max: u64,
+) -> Result<(Recovered, Option<LogPosition>), WalError> {
+    let names = list_segments(disk, dir).await?;
+    let mut decoder = open_decoder(disk, dir, select_segments(dir, &names, start.index)?).await?;
+    let mut replay = Replay::new(start, resident_bytes_max);
+    let snapshot = match replay.run_until_snapshot(&mut decoder).await {
+        Err(error) if error.is_repairable() => None,
+        result => result?,
+    };
+    Ok((replay.finish(dir)?.0, snapshot))
+}
+
 /// Like [`read`], starting at the newest snapshot record. If the hint `expected` is that record, the WAL is read only
 /// once.
 pub async fn read_newest<D: Disk>(disk: &D, dir: &Path, expected: LogPosition) -> Result<Recovered, WalError> {

@@ -89,6 +89,23 @@ impl Replay {
         Ok(())
     }
 
+    /// Like [`Self::run`], but stops before a leader's snapshot that follows the start, and returns its position.
+    pub(super) async fn run_until_snapshot<F: File>(
+        &mut self,
+        decoder: &mut Decoder<F>,
+    ) -> Result<Option<LogPosition>, WalError> {
+        while let Some(record) = decoder.next().await? {
+            if record.kind == Kind::Snapshot {
+                let position = or_malformed(decoder, entry::decode_snapshot(record.data.clone()))?.position;
+                if self.start.index < position.index && !self.entries.contains(position) {
+                    return Ok(Some(position));
+                }
+            }
+            self.on_record(decoder, record)?;
+        }
+        Ok(None)
+    }
+
     fn on_record<F: File>(&mut self, decoder: &Decoder<F>, record: Record) -> Result<(), WalError> {
         match record.kind {
             Kind::Metadata => {

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use detcd_core::ids::Index;
 use detcd_core::raft::log::Log;
-use detcd_core::raft::{Entry, EvictedEntries};
+use detcd_core::raft::{Entry, EvictedEntries, LogPosition};
 
 use super::error::DecodeErrorKind;
 
@@ -45,6 +45,14 @@ impl ReplayedEntries {
             self.evicted.push(&oldest);
         }
         Ok(())
+    }
+
+    /// `position` must be after the base.
+    pub(super) fn contains(&self, position: LogPosition) -> bool {
+        match self.evicted.range_from(position.index) {
+            Some(range) => range.term == position.term,
+            None => self.resident.binary_search_by_key(&position, Entry::mark).is_ok(),
+        }
     }
 
     fn truncate(&mut self, keep: Index) {

@@ -9,17 +9,16 @@ use std::path::Path;
 use bytes::Bytes;
 use detcd_core::ids::{Index, Revision};
 use detcd_core::mvcc::View as _;
-use detcd_io::disk::RealDisk;
 use detcd_io::fault::Fault;
 use detcd_io::store::Store;
 use detcd_io::store::buckets::{self, Bucket, RevisionKey};
 use detcd_io::store::leases::decode_lease;
 use detcd_io::store::lmdb::Lmdb;
-use detcd_io::wal;
 use detcd_io::workers::replay::replay;
 
 use super::data::Database;
 use super::report::{Finding, Level, Report};
+use crate::offline::continuation::Defect;
 use crate::offline::restore::forward::read_wal_after;
 use crate::offline::source::{Format, Source};
 use crate::offline::{ToolError, block_on};
@@ -37,7 +36,7 @@ pub(super) fn check(
     report: &mut Report,
 ) -> Result<(), Finding> {
     let wal_dir = later.wal_dir.as_ref().expect("the later database is in a data directory");
-    let (start, end) = (applied(&earlier.source)?, applied(&later.source)?);
+    let (start, end) = (earlier.source.applied()?.index, later.source.applied()?.index);
     if end < start {
         let message = format!("the snapshot, at entry {start}, is newer than the data directory, at entry {end}");
         return Err(Level::Error.finding(message).hint("save the snapshot first, and copy the directory later"));
@@ -87,21 +86,20 @@ pub(super) fn check(
     Ok(())
 }
 
-fn applied(source: &Source) -> Result<Index, Fault> {
-    let row = source.row(Bucket::Meta, buckets::APPLIED_INDEX)?.unwrap_or_default();
-    Ok(Index(row[..].try_into().map_or(0, u64::from_be_bytes)))
-}
-
 fn apply_until(store: &Store<Lmdb>, wal_dir: &Path, end: Index) -> Result<(), ToolError> {
     // The membership is not compared, because it depends on this setting.
     store.limit_learners(usize::MAX);
-    let (start, recovered) = (store.applied().index, read_wal_after(store, wal_dir)?.0);
-    let (mut reader, mut progress) = (wal::EntryReader::new(RealDisk::default(), wal_dir), Progress::new("replaying"));
+    let (start, mut continuation) = (store.applied().index, read_wal_after(store, wal_dir)?);
+    let cause = match continuation.defect.take() {
+        Some(Defect::Corrupt(damage)) => return Err(damage.into()),
+        Some(defect @ Defect::Snapshot(_)) => format!("{defect}: use a newer snapshot, or another member"),
+        _ => format!("the WAL ends before the database's entry {end}: copy the directory again"),
+    };
+    let mut progress = Progress::new("replaying");
     while store.applied().index < end {
         progress.bar(store.applied().index.0 - start.0, end.0 - start.0);
-        let mut entries = block_on(reader.batch_after(&recovered, store.applied().index))?;
+        let mut entries = continuation.batch_after(store.applied().index)?;
         if entries.is_empty() {
-            let cause = format!("the WAL ends before the database's entry {end}: copy the directory again");
             return Err(ToolError::Refused { path: wal_dir.to_owned(), cause });
         }
         entries.retain(|entry| entry.index <= end);

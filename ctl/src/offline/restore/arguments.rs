@@ -13,7 +13,7 @@ use detcd_io::boot::refusal::StartRefusal;
 use detcd_io::boot::url;
 
 use super::Restore;
-use super::forward::WalDirs;
+use super::forward::WalReplay;
 use crate::command_line::number;
 use crate::data_dir::member_paths;
 use crate::failure::{Exit, Outcome};
@@ -86,6 +86,9 @@ struct RestorePoint {
     /// The WAL directory to replay, if separate from --from-data-dir.
     #[arg(long, value_name = "DIR")]
     from_wal_dir: Option<PathBuf>,
+    /// Restores even if the replay omits writes. Of a corrupt WAL, it replays the intact entries.
+    #[arg(long)]
+    accept_data_loss: bool,
 }
 
 pub(crate) fn parse_bump(text: &str) -> Result<i64, String> {
@@ -95,7 +98,7 @@ pub(crate) fn parse_bump(text: &str) -> Result<i64, String> {
 impl RestorePoint {
     /// Returns the target revision and the WAL to replay. When the backup is a data directory, its own WAL is the
     /// default.
-    fn resolve(&self, backup: &Path) -> Outcome<(Option<i64>, Option<WalDirs>)> {
+    fn resolve(&self, backup: &Path) -> Outcome<(Option<i64>, Option<WalReplay>)> {
         let member = self.from_data_dir.as_deref().or_else(|| backup.is_dir().then_some(backup));
         let revision = match (self.to_time, member) {
             (None, _) => self.to_revision,
@@ -112,17 +115,18 @@ impl RestorePoint {
             let failure = Exit::ERROR.with_message(format!("there is no WAL in {}", replay_wal.display()));
             return Err(failure.hint("if the member ran with --wal-dir, pass that directory as --from-wal-dir"));
         }
-        Ok((revision, replay_wal.map(|replayed| WalDirs { own: self.own_wal(backup, &replayed), replayed })))
+        Ok((revision, replay_wal.map(|wal_dir| self.to_replay(backup, wal_dir))))
     }
 
-    /// The WAL of a data directory, unless that is `replayed`.
-    fn own_wal(&self, backup: &Path, replayed: &Path) -> Option<PathBuf> {
+    fn to_replay(&self, backup: &Path, wal_dir: PathBuf) -> WalReplay {
         let is_same =
             |one: &Path, other: &Path| one.canonicalize().is_ok_and(|one| other.canonicalize().ok() == Some(one));
-        let own = member_paths(backup.to_owned(), None).wal_dir;
+        let data_dir = self.from_data_dir.clone().filter(|member| !is_same(member, backup));
+        let own_wal = member_paths(backup.to_owned(), None).wal_dir;
         // Without another member's directory, --from-wal-dir names this member's separate WAL.
-        let is_separate = !own.exists() && self.from_data_dir.as_ref().is_none_or(|member| is_same(member, backup));
-        (backup.is_dir() && !is_separate && !is_same(&own, replayed)).then_some(own)
+        let is_own = backup.is_dir() && (is_same(&own_wal, &wal_dir) || !own_wal.exists() && data_dir.is_none());
+        let displaced_wal_dir = (backup.is_dir() && !is_own).then_some(own_wal);
+        WalReplay { wal_dir, is_own, data_dir, displaced_wal_dir, accepts_loss: self.accept_data_loss }
     }
 }
 

@@ -32,7 +32,7 @@ use detcd_io::snap::{self, Snapshot};
 use detcd_io::wal::{self, SnapshotRecord};
 use detcd_proto::raftpb::ConfState;
 
-use self::forward::WalDirs;
+use self::forward::WalReplay;
 use crate::offline::checksum::Checksum;
 use crate::offline::source::{FlockGuard, Source};
 use crate::offline::{ToolError, block_on, refused, remove_dir_if_exists, rename_durably};
@@ -53,7 +53,7 @@ pub(super) struct Restore {
     /// The last revision to keep; `None` keeps all.
     revision: Option<i64>,
     /// A WAL to replay on top of the backup.
-    replay_wal: Option<WalDirs>,
+    replay_wal: Option<WalReplay>,
 }
 
 impl Restore {
@@ -163,7 +163,7 @@ impl Restore {
         let position = LogPosition { term: Term(1), index: Index(initial_members.len() as u64) };
         let scratch = staged.join("replayed");
         if let Some(replay_wal) = &self.replay_wal {
-            source = forward::roll_forward(&source, replay_wal, self.revision, &scratch)?;
+            source = replay_wal.roll_forward(&source, self.revision, &scratch)?;
         }
         let revision = rewrite::write_database(&source, self, position, &snap_dir.join("db"))?;
         drop(source);

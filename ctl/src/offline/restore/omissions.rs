@@ -1,59 +1,83 @@
-//! Finds acknowledged writes that a replay to the end of a WAL would omit.
+//! Finds the writes that a WAL replay would omit.
 //!
-//! Invariant: such a restore is never silent. It is refused if the files prove the omission, and warns if they cannot
-//! rule it out. The operator accepts an omission by naming the last revision.
+//! Invariant: an omission is never silent. If the files prove one, the restore needs `--accept-data-loss`. If they
+//! cannot rule one out, it warns.
 
 use std::path::Path;
 
-use detcd_core::ids::Index;
 use detcd_core::raft::LogPosition;
 use detcd_io::disk::RealDisk;
 use detcd_io::fault::Fault;
-use detcd_io::wal::{self, DecodeErrorKind, WalError, Watermark};
+use detcd_io::wal::Watermark;
 
+use super::forward::WalReplay;
+use crate::offline::continuation::{Continuation, Defect, NOT_CONTINUED};
+use crate::offline::source::{NO_WAIT, Source};
 use crate::offline::wal_span::WalSpan;
 use crate::offline::{ToolError, block_on, refused};
 use crate::text::eprint_line;
 
-/// The result of a replay to the end of a WAL.
-pub(super) struct Replayed<'a> {
-    pub(super) wal_dir: &'a Path,
-    /// The last entry of the backup.
-    pub(super) start: LogPosition,
-    pub(super) end: LogPosition,
-    pub(super) revision: i64,
-}
-
-/// Checks that the WAL has all of its synced records after `start`. A replay takes a missing tail for a torn write.
-pub(super) fn verify_tail(wal_dir: &Path, start: Index) -> Result<(), WalError> {
-    let disk = RealDisk::default();
-    block_on(async {
-        let result = wal::verify_synced(&disk, wal_dir, start).await;
-        // A member starts on such a copy too.
-        if let Err(WalError::Corrupt(damage)) = &result
-            && matches!(damage.kind, DecodeErrorKind::BehindWatermark { .. })
-            && let Some(watermark) = Watermark::read(&disk, wal_dir).await?
-            && watermark.is_copy(&disk, wal_dir).await
-            && wal::is_at_end(&disk, damage).await
-        {
-            let (name, synced) = (wal_dir.display(), watermark.last);
-            eprint_line(format!(
-                "Warning: {name} was synced up to entry {synced} but ends earlier, as in a live copy: the newest writes may be missing"
-            ));
-            return Ok(());
+impl WalReplay {
+    /// `start` is the backup's position. With a `target` revision, later writes are meant to be omitted.
+    pub(super) fn check_omissions(
+        &self,
+        start: LogPosition,
+        continuation: &Continuation,
+        target: Option<i64>,
+    ) -> Result<(), ToolError> {
+        let end = continuation.last;
+        if matches!(continuation.defect, Some(Defect::BehindStore)) && !self.is_own {
+            return Err(refused(&self.wal_dir, NOT_CONTINUED.to_owned()));
         }
-        result
-    })
-}
+        if target.is_none() {
+            self.check_store(end)?;
+            self.check_own_wal(start, end)?;
+        }
+        match &continuation.defect {
+            // Records after the damage may replace entries before it, so a target does not make the damage harmless.
+            Some(defect @ Defect::Corrupt(_)) => {
+                let synced = last_synced(&self.wal_dir).map(|it| format!(", of {} that were synced", it.index));
+                let cause = format!("{defect}. The replay ends at entry {}{}", end.index, synced.unwrap_or_default());
+                self.omit(&cause, "use another member's WAL")
+            }
+            Some(defect @ Defect::Snapshot(_)) if target.is_none() => {
+                self.omit(&defect.to_string(), "use a newer backup, or another member's WAL")
+            }
+            Some(defect) if target.is_none() => {
+                let name = self.wal_dir.display();
+                eprint_line(format!("Warning: {name}: {defect}, as in a live copy. The newest writes may be missing"));
+                Ok(())
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
 
-impl Replayed<'_> {
-    /// Refuses the restore, because `error` has ended the replay early.
-    pub(super) fn refuse_lost_tail(&self, error: &WalError) -> ToolError {
-        refused(self.wal_dir, format!("{error}; {}", self.remedy_for_lost_entries()))
+    fn omit(&self, cause: &str, remedy: &str) -> Result<(), ToolError> {
+        if !self.accepts_loss {
+            let cause =
+                format!("{cause}. To keep the writes, {remedy}. To restore without them, add --accept-data-loss");
+            return Err(refused(&self.wal_dir, cause));
+        }
+        eprint_line(format!("Warning: {}: {cause}", self.wal_dir.display()));
+        Ok(())
+    }
+
+    /// Compares the replay with the store beside the WAL, unless that is corrupt or in use.
+    fn check_store(&self, end: LogPosition) -> Result<(), ToolError> {
+        let Some(data_dir) = &self.data_dir else { return Ok(()) };
+        match Source::open_data_dir(data_dir, NO_WAIT).and_then(|store| store.applied()) {
+            Ok(applied) if end < applied => {
+                let (name, end, applied) = (data_dir.display(), end.index, applied.index);
+                let cause = format!("the replay ends at entry {end}, but the store of {name} has entry {applied}");
+                self.omit(&cause, &format!("restore {name} itself"))
+            }
+            Ok(_) | Err(_) => Ok(()),
+        }
     }
 
     /// Compares the replay with the WAL of the restored directory. A killed member has its newest writes only there.
-    pub(super) fn check_own_wal(&self, own_wal: &Path) -> Result<(), ToolError> {
+    fn check_own_wal(&self, start: LogPosition, end: LogPosition) -> Result<(), ToolError> {
+        let Some(own_wal) = &self.displaced_wal_dir else { return Ok(()) };
         let name = own_wal.display();
         if !own_wal.try_exists().map_err(Fault::disk("look for", own_wal))? {
             eprint_line(format!(
@@ -61,40 +85,28 @@ impl Replayed<'_> {
             ));
             return Ok(());
         }
-        let lacks =
-            |remedy: &str| Err(refused(self.wal_dir, format!("it lacks the newest entries of {name}; {remedy}")));
-        let accept = format!("To lose them, add --to-revision {}", self.revision);
-        let damage = match WalSpan::read(own_wal) {
-            Ok(own) if own.last <= self.end => return Ok(()),
-            Ok(_) => return lacks(&format!("to keep them, omit --from-data-dir and --from-wal-dir. {accept}")),
-            Err(damage) => damage,
-        };
-        // If even these reads fail, the other WAL is all that is left, and must remain usable.
-        if self.last_intact(own_wal).is_some_and(|intact| self.end < intact) {
-            return lacks(&format!(
-                "that WAL is corrupt, so to keep them, start its member with --force-new-cluster. {accept}"
-            ));
+        // If that WAL cannot be read at all, the other one must remain usable.
+        if Continuation::read(own_wal, start).is_ok_and(|own| end < own.last) {
+            let cause = format!("it lacks the newest entries of {name}");
+            return self.omit(&cause, "omit --from-data-dir and --from-wal-dir");
         }
-        // No entry has a later term than the vote.
-        if let Ok(Some(watermark)) = block_on(Watermark::read(&RealDisk::default(), own_wal))
-            && self.end < LogPosition::new(watermark.last, watermark.ballot.term)
-        {
-            let (end, synced) = (self.end.index, watermark.last);
-            let cause = format!("it ends at entry {end}, and may lack writes of the corrupt {name}");
-            let remedy = self.remedy_for_lost_entries();
-            return Err(refused(self.wal_dir, format!("{cause}, which was synced up to entry {synced}; {remedy}")));
+        let span = WalSpan::read(own_wal);
+        match (span.as_ref().map_or_else(|_| last_synced(own_wal), |span| Some(span.last)), span) {
+            (Some(last), _) if end < last => {
+                let cause = format!("the replay ends at entry {}, but {name} had entry {}", end.index, last.index);
+                self.omit(&cause, "use another member's WAL")
+            }
+            (_, Err(damage)) => {
+                eprint_line(format!("Warning: cannot check {name} for later writes: {damage}"));
+                Ok(())
+            }
+            (_, Ok(_)) => Ok(()),
         }
-        eprint_line(format!("Warning: cannot check {name} for later writes: {damage}"));
-        Ok(())
     }
+}
 
-    fn last_intact(&self, wal_dir: &Path) -> Option<LogPosition> {
-        let disk = RealDisk::default();
-        let owner = block_on(wal::read_owner(&disk, wal_dir)).ok()??;
-        Some(block_on(wal::read_intact(&disk, wal_dir, owner, self.start, 0)).ok()?.last(self.start))
-    }
-
-    fn remedy_for_lost_entries(&self) -> String {
-        format!("use another member's WAL, or accept the loss with --to-revision {}", self.revision)
-    }
+/// The last entry that the watermark records. Its term is at most that of the vote, which stands in for it.
+fn last_synced(wal_dir: &Path) -> Option<LogPosition> {
+    let watermark = block_on(Watermark::read(&RealDisk::default(), wal_dir)).ok()??;
+    Some(LogPosition::new(watermark.last, watermark.ballot.term))
 }
