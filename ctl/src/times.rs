@@ -35,7 +35,10 @@ impl RevisionTimes {
     /// The newest revision that certainly existed at `millis`, even if the clock was later set back. The error is a
     /// message for the user.
     pub(crate) fn revision_at(&self, millis: u64) -> Result<i64, String> {
-        let first = self.0.first().ok_or("has no revision timestamps, which only detcd records, once a second: use --to-revision")?;
+        let first = self
+            .0
+            .first()
+            .ok_or("has no revision timestamps, which only detcd records, once a second: use --to-revision")?;
         let last = self.0.iter().take_while(|sample| sample.millis <= millis).last();
         last.map(|sample| sample.revision).ok_or_else(|| {
             format!("has timestamps only from {} onward: use --to-revision", format_millis(first.millis))

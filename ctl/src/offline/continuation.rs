@@ -6,7 +6,7 @@ use std::path::Path;
 use detcd_core::ids::Index;
 use detcd_core::raft::{Entry, LogPosition};
 use detcd_io::disk::RealDisk;
-use detcd_io::wal::{self, DecodeErrorKind, EntryReader, Recovered, WalError, Watermark};
+use detcd_io::wal::{self, DecodeErrorKind, EntryReader, ReceivedSnapshot, Recovered, Scanned, WalError, Watermark};
 
 use super::{ToolError, block_on, refused};
 
@@ -15,7 +15,9 @@ pub(super) const NOT_CONTINUED: &str =
 
 pub(super) struct Continuation {
     pub(super) log: Recovered,
-    /// The last entry that may be replayed, or else the store's position.
+    /// The store's position.
+    pub(super) start: LogPosition,
+    /// The last entry that may be replayed, or else `start`.
     pub(super) last: LogPosition,
     pub(super) defect: Option<Defect>,
     reader: EntryReader<RealDisk>,
@@ -28,6 +30,10 @@ pub(super) enum Defect {
     Corrupt(WalError),
     /// The WAL ends before the store.
     BehindStore,
+    /// The WAL has another entry at the store's position.
+    Diverged,
+    /// Without a watermark, a lost sector cannot be told from a torn write.
+    UnreadData,
     /// A copy ends before its watermark, without damage. A member starts on it.
     LiveCopy,
 }
@@ -39,8 +45,10 @@ impl fmt::Display for Defect {
                 write!(formatter, "the WAL lacks entries up to {index}, which its member received as a snapshot")
             }
             Self::Corrupt(damage) => damage.fmt(formatter),
-            Self::BehindStore => formatter.write_str("the WAL ends before the store"),
-            Self::LiveCopy => formatter.write_str("the WAL ends before its last synced entry"),
+            Self::BehindStore => formatter.write_str("the WAL ends before the store, as in a live copy"),
+            Self::Diverged => formatter.write_str(NOT_CONTINUED),
+            Self::UnreadData => formatter.write_str("unreadable data follows the last record, as after a power loss"),
+            Self::LiveCopy => formatter.write_str("the WAL ends before its last synced entry, as in a live copy"),
         }
     }
 }
@@ -79,30 +87,60 @@ impl Continuation {
             );
             return Err(refused(dir, cause));
         };
-        let (log, snapshot) = block_on(wal::read_continuous(&disk, dir, start, wal::SCAN_BYTES))?;
-        let is_continued = log.term_at(start, applied.index) == Some(applied.term);
-        let (last, defect) = match snapshot {
-            // The member may have been a deposed leader, whose later entries the snapshot has discarded.
-            Some(snapshot) => {
-                let commit = log.hard_state.commit;
-                let last =
-                    log.term_at(start, commit).filter(|_| is_continued).map(|term| LogPosition::new(commit, term));
-                (last.map_or(applied, |last| last.max(applied)), Some(Defect::Snapshot(snapshot.index)))
-            }
-            None if is_continued => (log.last(start), None),
-            None if log.last(start) < applied => (applied, Some(Defect::BehindStore)),
-            None => return Err(refused(dir, NOT_CONTINUED.to_owned())),
+        let scanned = block_on(wal::scan(&disk, dir, start, wal::SCAN_BYTES))?;
+        let is_continued = scanned.log.term_at(start, applied.index) == Some(applied.term);
+        let last = scanned.log.last(start);
+        let (last, defect) = if !is_continued {
+            (applied, Some(if last < applied { Defect::BehindStore } else { Defect::Diverged }))
+        } else if scanned.has_unread_data && block_on(Watermark::read(&disk, dir))?.is_none() {
+            (last, Some(Defect::UnreadData))
+        } else {
+            (last, None)
         };
-        Ok(Self { log, last, defect, reader: EntryReader::new(disk, dir) })
+        Ok(Self::new(dir, scanned, applied, last, defect))
     }
 
     fn salvage(dir: &Path, applied: LogPosition, damage: WalError) -> Result<Self, ToolError> {
         let disk = RealDisk::default();
         let Some(owner) = block_on(wal::read_owner(&disk, dir))? else { return Err(damage.into()) };
         // Entries that follow damage could not be read back after an eviction.
-        let log = block_on(wal::read_intact(&disk, dir, owner, applied, u64::MAX))?;
-        let (last, defect) = (log.last(applied), Some(Defect::Corrupt(damage)));
-        Ok(Self { log, last, defect, reader: EntryReader::new(disk, dir) })
+        let scanned = block_on(wal::scan_intact(&disk, dir, owner, applied, u64::MAX))?;
+        let last = scanned.log.last(applied);
+        Ok(Self::new(dir, scanned, applied, last, Some(Defect::Corrupt(damage))))
+    }
+
+    fn new(dir: &Path, scanned: Scanned, start: LogPosition, last: LogPosition, defect: Option<Defect>) -> Self {
+        let mut new =
+            Self { log: scanned.log, start, last, defect, reader: EntryReader::new(RealDisk::default(), dir) };
+        // The member may have been a deposed leader, whose uncommitted entries the snapshot has discarded.
+        if let Some(ReceivedSnapshot { index, commit }) = scanned.received {
+            (new.last, new.defect) = (new.position_up_to(commit), Some(Defect::Snapshot(index)));
+        }
+        new
+    }
+
+    /// The entry at `index`, or the nearest one from `start` to `last`.
+    fn position_up_to(&self, index: Index) -> LogPosition {
+        let index = index.clamp(self.start.index, self.last.index);
+        LogPosition::new(index, self.log.term_at(self.start, index).expect("the log has no gaps"))
+    }
+
+    /// The last entry that is known to be committed.
+    pub(super) fn committed(&self) -> LogPosition {
+        self.position_up_to(self.log.hard_state.commit)
+    }
+
+    /// Whether this log has the entries of `other` up to `position`. Both must have the same start.
+    pub(super) fn agrees_with(&self, other: &Self, position: LogPosition) -> bool {
+        // A forced cluster can reuse terms and indexes, but begins with membership changes.
+        let changes = |it: &Self| {
+            it.log
+                .changes()
+                .into_iter()
+                .filter(|change| (it.start.index.next()..=position.index).contains(&change.index))
+                .collect::<Vec<_>>()
+        };
+        self.position_up_to(position.index) == position && changes(self) == changes(other)
     }
 
     /// The next entries after `after`. Empty at the end.

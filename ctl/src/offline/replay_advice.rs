@@ -1,4 +1,4 @@
-//! Finds out how to keep the writes that only survivors with a corrupt store have.
+//! Finds out how to keep the writes that the best intact survivor lacks.
 //!
 //! Invariant: an advised restore was tried as far as reading the WAL.
 
@@ -8,7 +8,7 @@ use detcd_core::membership::auto_cluster::recovery::Survivor;
 use detcd_core::raft::LogPosition;
 
 use super::continuation::{Continuation, Defect};
-use super::wal_span::WalSpan;
+use super::wal_span::{WalSpan, last_synced};
 
 /// A generation and a position in it, ordered as survivors are ranked.
 type Reach = (u64, LogPosition);
@@ -53,7 +53,8 @@ struct Replay<'a> {
 impl<'a> Replay<'a> {
     fn try_new(base: &'a StoppedMember, donor: &'a StoppedMember) -> Option<Self> {
         let Continuation { log, last, defect, .. } = Continuation::read(&donor.wal_dir, base.intact_store?).ok()?;
-        let is_complete = matches!(defect, None | Some(Defect::LiveCopy));
+        let is_complete = !matches!(defect, Some(Defect::Corrupt(_) | Defect::Snapshot(_)))
+            && (base.wal.is_some() || last_synced(&base.wal_dir) <= Some(last));
         let is_usable = log.metadata.cluster == base.survivor.as_ref()?.cluster && base.intact_store < Some(last);
         is_usable.then_some(Self { base, donor, reach: (donor.generation, last), is_complete })
     }
@@ -89,7 +90,26 @@ pub(super) fn advise(members: &[StoppedMember]) -> Vec<String> {
         .max_by_key(|replay| (replay.reach, replay.is_complete, replay.base.last()));
     let reach = replay.as_ref().map(|replay| replay.reach).or(intact);
     let newest = donors().max_by_key(|donor| (donor.last(), donor.can_rebuild)).filter(|donor| reach < donor.last());
-    newest.map(advise_without_base).into_iter().chain(replay.map(|replay| replay.advice())).collect()
+    let advice = newest.map(advise_without_base).into_iter().chain(replay.map(|replay| replay.advice()));
+    describe_forks(members).chain(advice).collect()
+}
+
+/// A member that was forced before ranks first, although those that it removed may have writes that it lacks.
+fn describe_forks(members: &[StoppedMember]) -> impl Iterator<Item = String> {
+    let survivors = || members.iter().filter_map(|member| Some((member, member.survivor.as_ref()?)));
+    let best = survivors().min_by_key(|(_, survivor)| survivor.rank());
+    survivors().filter_map(move |(member, survivor)| {
+        let is_voter_in = |other: &Survivor| other.voters.contains(&survivor.id);
+        // An earlier generation is known to have been replaced, and a pending change leaves the voters unknown.
+        let (best, _) = best.filter(|(_, best)| {
+            best.generation == survivor.generation
+                && !best.voters.is_empty()
+                && is_voter_in(survivor)
+                && !is_voter_in(best)
+        })?;
+        let (name, best) = (&member.name, &best.name);
+        Some(format!("{best} has removed {name}. If {best} was forced before, it may lack writes that {name} has"))
+    })
 }
 
 fn advise_without_base(donor: &StoppedMember) -> String {

@@ -105,7 +105,10 @@ pub(super) fn find_damage(source: &Source, paths: &MemberPaths) -> Result<Damage
     };
     report_corruption(result, &mut inspection)?;
     let wal = block_on(check_needed_segments(&RealDisk::default(), paths, &mut inspection));
-    Ok(Damage { in_store: 0 < inspection.problem_count || paths.corruption_marker().exists(), in_wal: wal.is_err() })
+    Ok(Damage {
+        in_store: 0 < inspection.problem_count || paths.corruption_marker().exists(),
+        in_wal: !wal.is_ok_and(|last| inspection.database_applied <= last),
+    })
 }
 
 /// Returns any other error.
@@ -125,7 +128,11 @@ async fn verify_wal(disk: &RealDisk, paths: &MemberPaths, inspection: &mut Inspe
                 .await
                 .inspect(|text| eprint_line(format!("Note: {text}")));
         }
-        Ok(()) => {
+        Ok(last) => {
+            if last < inspection.database_applied {
+                let cause = DecodeErrorKind::BehindStore { last, applied: inspection.database_applied };
+                eprint_line(format!("Warning: {cause}, as in a live copy. The newest writes may be missing"));
+            }
             if let Err(error) = wal::snapshot_records(disk, &paths.wal_dir).await {
                 inspection.report(format!("WAL: {error}; the member starts without this segment"));
             }
@@ -133,23 +140,24 @@ async fn verify_wal(disk: &RealDisk, paths: &MemberPaths, inspection: &mut Inspe
     }
 }
 
+/// Returns the index of the last entry.
 async fn check_needed_segments(
     disk: &RealDisk,
     paths: &MemberPaths,
     inspection: &mut Inspection,
-) -> Result<(), WalError> {
+) -> Result<u64, WalError> {
     let dir = &paths.wal_dir;
     marker::check_wal(disk, paths).await?;
     let base = wal::newest_snapshot_record(disk, dir).await?.map_or(LogPosition::ZERO, |record| record.position);
     check_store_is_recent(paths, base.index.0, inspection);
     wal::verify_synced(disk, dir, base.index).await?;
     let last = wal::read_within(disk, dir, base, 0).await?.last(base).index.0;
-    let applied = inspection.applied.unwrap_or(inspection.database_applied);
+    let applied = inspection.applied.unwrap_or(0);
     if last.max(Watermark::read(disk, dir).await?.map_or(0, |watermark| watermark.inherited.0)) < applied {
         let cause = DecodeErrorKind::BehindStore { last, applied }.to_string();
         return Err(Fault::Inconsistent { path: dir.clone(), cause }.into());
     }
-    Ok(())
+    Ok(last)
 }
 
 /// What `--force-new-cluster` keeps and loses of a corrupt WAL.

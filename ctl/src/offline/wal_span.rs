@@ -4,7 +4,7 @@ use std::path::Path;
 
 use detcd_core::raft::LogPosition;
 use detcd_io::disk::RealDisk;
-use detcd_io::wal::{self, WalError};
+use detcd_io::wal::{self, WalError, Watermark};
 
 use super::block_on;
 
@@ -27,4 +27,10 @@ impl WalSpan {
             Ok(Self { base, last: log.last(base), cluster: log.metadata.cluster })
         })
     }
+}
+
+/// The last entry that the watermark records. Its term is at most that of the vote, which stands in for it.
+pub(super) fn last_synced(dir: &Path) -> Option<LogPosition> {
+    let watermark = block_on(Watermark::read(&RealDisk::default(), dir)).ok()??;
+    Some(LogPosition::new(watermark.last, watermark.ballot.term))
 }

@@ -8,14 +8,19 @@ use detcd_io::wal::{EMPTY_WRITE, Options, Wal};
 
 use crate::member::{Member, eventually};
 
+/// Starts a member with `flags`, puts `value` this many times, and stops the member.
+fn write(member: &mut Member, flags: &str, value: &str, count: usize) {
+    member.start(flags);
+    member.run(&format!("for i in $(seq {count}); do detcdctl put k {value}; done"));
+    member.stop();
+}
+
 /// Leaves the directories `v1`, `v2` and `v3`, whose last write to the key `k` is `value1`, `value2` and `value3`. All
 /// have the store of `v1`, as if their members had been killed before a commit.
 fn survivors() -> Member {
     let mut member = Member::stopped();
     for version in 1..=3 {
-        member.start("--data-dir d");
-        member.run(&format!("detcdctl put k value{version}"));
-        member.stop();
+        write(&mut member, "--data-dir d", &format!("value{version}"), 1);
         member.run(&format!("cp -a d v{version}"));
     }
     member.run("for v in v2 v3; do cp v1/member/lmdb/data.mdb $v/member/lmdb; rm -f $v/member/key-index; done");
@@ -45,7 +50,7 @@ fn assert_refused(member: &Member, arguments: &str, cause: &str) {
 fn older_wal_is_refused_if_the_corrupt_one_has_later_intact_entries() {
     let mut member = survivors();
     corrupt_wal(&member, "v3", "value3");
-    assert_refused(&member, "v3 --from-data-dir v1", "To keep the writes, omit --from-data-dir");
+    assert_refused(&member, "v3 --from-data-dir v1", "Writes may be lost: omit --from-data-dir");
     assert_refused(&member, "v3", "crc mismatch");
     let (messages, value) = restore(&mut member, "v3 --accept-data-loss");
     assert!(messages.contains("Warning: v3/member/wal: ") && value == "value2", "{messages}{value}");
@@ -94,7 +99,7 @@ fn wal_without_its_synced_tail_is_refused_unless_it_is_a_live_copy() {
 }
 
 #[test]
-fn copied_wal_with_a_zeroed_sector_is_refused() {
+fn copied_wal_with_a_zeroed_sector_is_reported() {
     let mut member = Member::new();
     member.run("detcdctl snapshot save b; detcdctl put k $(seq -s - 900); detcdctl put k later");
     member.stop();
@@ -103,6 +108,8 @@ fn copied_wal_with_a_zeroed_sector_is_refused() {
          dd if=/dev/zero of=$(echo w/*.wal) bs=512 seek=$sector count=1 conv=notrunc",
     );
     assert_refused(&member, "b --from-wal-dir w", "records are lost");
+    let messages = member.run("rm w/watermark.tmp; detcdutl snapshot restore b --from-wal-dir w --data-dir r 2>&1");
+    assert!(messages.contains("Warning: w: unreadable data follows"), "{messages}");
 }
 
 #[test]
@@ -124,11 +131,14 @@ fn store_that_is_ahead_of_its_wal_is_reported_and_restored() {
         let wal = format!("{ahead}/member/wal");
         member.run(&format!("truncate -s $(grep -abo value3 {wal}/*.wal | cut -d: -f1) {wal}/*.wal"));
         member.run(&format!("rm -f {wal}/watermark.tmp"));
-        assert!(member.run(&format!("! detcdutl verify {ahead}")).contains("but the store has applied entry"));
+        let report = member.run(&format!("detcdutl verify {ahead} 2>&1 || echo corrupt"));
+        assert!(report.contains("but the store has applied entry"), "{report}");
+        assert_eq!(report.ends_with("corrupt\n"), ahead == "d", "{report}");
         let ranking = member.run(&format!("detcdutl survivors v3 {ahead}"));
         let row = |name: &str| ranking.lines().find_map(|row| row.strip_prefix(name)).unwrap().trim_start();
         assert_eq!(row(ahead), row("v3").replace("intact ", "damaged"));
-        assert_refused(&member, &format!("v1 --from-data-dir {ahead}"), &format!("restore {ahead} itself"));
+        let messages = restore(&mut member, &format!("v1 --from-data-dir {ahead}")).0;
+        assert!(messages.contains(&format!("restore {ahead} itself")), "{messages}");
         let (messages, value) = restore(&mut member, ahead);
         assert!(messages.contains("the WAL ends before the store") && value == "value3", "{messages}{value}");
     }
@@ -178,6 +188,68 @@ fn replay_does_not_pass_a_snapshot_from_the_leader() {
             assert!(messages.contains(&format!("restored snapshot at revision {committed} ")), "{messages}");
         }
     }
+}
+
+#[test]
+fn salvage_does_not_pass_a_snapshot_from_the_leader() {
+    let mut member = survivors();
+    receive_snapshot(&member, "v3", 0);
+    member.run(
+        "wal=$(echo v3/member/wal/*.wal); offset=$(grep -abo value3 $wal | tail -n 1 | cut -d: -f1)
+         printf V | dd of=$wal bs=1 seek=$offset conv=notrunc",
+    );
+    let messages = restore(&mut member, "v1 --from-data-dir v3 --accept-data-loss").0;
+    assert!(messages.contains("restored snapshot at revision 4 "), "{messages}");
+}
+
+#[test]
+fn wal_of_a_forced_member_does_not_replace_committed_entries() {
+    let mut member = Member::new();
+    member.stop();
+    member.run("cp -a d forced; cp d/member/lmdb/data.mdb .");
+    write(&mut member, "--data-dir d", "old", 15);
+    member.run("cp data.mdb d/member/lmdb; rm -f d/member/key-index");
+    // The second start takes a later term than that of d.
+    write(&mut member, "--data-dir forced --force-new-cluster", "new", 0);
+    write(&mut member, "--data-dir forced", "new", 1);
+    let (replay, differ) = ("d --from-data-dir forced", "its entries differ from those of d/member/wal");
+    assert_refused(&member, replay, "it lacks the newest entries of d/member/wal");
+    assert_refused(&member, &format!("{replay} --to-revision 2"), differ);
+    write(&mut member, "--data-dir forced", "new", 15);
+    assert_refused(&member, replay, differ);
+    assert_eq!(restore(&mut member, "d").1, "old");
+}
+
+#[test]
+fn ranking_uses_the_wal_of_a_later_member_and_reports_its_fork() {
+    let first = "--data-dir d --initial-advertise-peer-urls unix://p:1 --initial-cluster default=unix://p:1";
+    let mut member = Member::stopped();
+    write(&mut member, first, "value1", 1);
+    member.run("cp -a d old");
+    member.start(first);
+    member.run("detcdctl member add new --learner --peer-urls unix://p:2; detcdctl put k value2");
+    let learner = member.spawn(
+        "detcd --name new --data-dir new --listen-client-urls unix://c:2 --advertise-client-urls unix://c:2 \
+         --listen-peer-urls unix://p:2 --initial-advertise-peer-urls unix://p:2 --initial-cluster-state existing \
+         --initial-cluster default=unix://p:1,new=unix://p:2",
+        "learner.log",
+    );
+    eventually(|| member.read("learner.log").contains("ready to serve"));
+    learner.signal("TERM");
+    learner.wait();
+    member.stop();
+    let ranking = member.run("cp -a new lost; rm lost/member/lmdb/data.mdb; detcdutl survivors old lost 2>&1");
+    assert_eq!(restore(&mut member, advised_arguments(&ranking)).1, "value2");
+
+    write(&mut member, first, "value3", 1);
+    assert!(!member.run("detcdutl survivors d new 2>&1").contains("Warning"));
+    write(&mut member, "--name new --data-dir new --force-new-cluster", "forced", 0);
+    write(&mut member, "--name new --data-dir new", "forced", 1);
+    let ranking = member.run("detcdutl survivors d new 2>&1");
+    assert!(ranking.contains("Warning: new has removed d. If new was forced before"), "{ranking}");
+    // Both now have an entry of the same term at the last index of d.
+    member.run("cp old/member/lmdb/data.mdb d/member/lmdb");
+    assert_refused(&member, "d --from-data-dir new", "its entries differ");
 }
 
 #[test]
@@ -245,4 +317,12 @@ fn ranking_advises_a_backup_if_no_store_is_left() {
     let ranking = member.run("rm d/member/lmdb/data.mdb; detcdutl survivors d 2>&1");
     assert!(ranking.contains("restore a recent backup with --from-data-dir d\n"), "{ranking}");
     assert_eq!(restore(&mut member, "b --from-data-dir d").1, "value");
+}
+
+#[test]
+fn advised_restore_accepts_the_loss_of_a_corrupt_later_wal() {
+    let mut member = survivors();
+    corrupt_wal(&member, "v3", "value2");
+    let ranking = member.run("rm v2/member/lmdb/data.mdb; detcdutl survivors v2 v3 2>&1");
+    assert_eq!(restore(&mut member, advised_arguments(&ranking)).1, "value2");
 }

@@ -13,8 +13,8 @@ use super::recover::segment_metadata;
 use super::replay::Replay;
 use super::segment::{is_zero_from, remove_if_exists, select_segments, spare_path};
 use super::{
-    DecodeError, Metadata, Options, Recovered, SegmentName, SnapshotRecord, WalError, Watermark, entry, list_segments,
-    record, write_segment,
+    DecodeError, Metadata, Options, Recovered, Scanned, SegmentName, SnapshotRecord, WalError, Watermark, entry,
+    list_segments, record, write_segment,
 };
 use crate::disk::{Access, Disk, File, read_all, unused_broken_path};
 use crate::fault::Fault;
@@ -85,10 +85,23 @@ pub async fn read_intact(
     applied: LogPosition,
     resident_bytes_max: u64,
 ) -> Result<Recovered, Fault> {
+    Ok(scan_intact(disk, dir, owner, applied, resident_bytes_max).await?.log)
+}
+
+/// Like [`read_intact`], for a store that a received snapshot may follow.
+pub async fn scan_intact(
+    disk: &impl Disk,
+    dir: &Path,
+    owner: Metadata,
+    applied: LogPosition,
+    resident_bytes_max: u64,
+) -> Result<Scanned, Fault> {
+    let salvage =
+        |replay: Replay| Scanned { received: replay.received, has_unread_data: true, log: replay.salvage(owner) };
     let names = list_segments(disk, dir).await?;
     let mut replay = Replay::new(applied, resident_bytes_max);
     let Some(first) = names.iter().rposition(|name| name.index <= applied.index) else {
-        return Ok(replay.salvage(owner));
+        return Ok(salvage(replay));
     };
     let mut decoder = open_decoder(disk, dir, &names[first..]).await?;
     let is_headerless = SegmentName::of_path(decoder.path()) < Some(names[first]);
@@ -103,7 +116,7 @@ pub async fn read_intact(
     if let Err(WalError::Fault(fault)) = result {
         return Err(fault);
     }
-    let before = replay.salvage(owner);
+    let before = salvage(replay);
     let is_short = |watermark: &Watermark| watermark.check_end(decoder.path(), decoder.offset()).is_err();
     let Some(watermark) = Watermark::read(disk, dir).await?.filter(is_short) else { return Ok(before) };
 
@@ -124,8 +137,8 @@ pub async fn read_intact(
         Err(error) if !error.is_repairable() => false,
         _ => watermark.check_end(decoder.path(), decoder.offset()).is_ok(),
     };
-    let after = replay.salvage(owner);
-    Ok(if is_complete && before.last(applied).index < after.last(applied).index { after } else { before })
+    let after = salvage(replay);
+    Ok(if is_complete && before.log.last(applied).index < after.log.last(applied).index { after } else { before })
 }
 
 /// The offset of the first record after `from` that continues its predecessor's stored checksum, and that checksum.

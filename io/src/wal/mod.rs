@@ -46,16 +46,18 @@ use detcd_core::ids::Index;
 use detcd_core::raft::{HardState, LogPosition, Sync, Write};
 
 pub use chain::has_header;
-pub use damaged::{Keep, Verifier, is_at_end, read_intact, read_owner, replace, set_aside_up_to, verify_synced};
+pub use damaged::{
+    Keep, Verifier, is_at_end, read_intact, read_owner, replace, scan_intact, set_aside_up_to, verify_synced,
+};
 pub use entry::{Metadata, SnapshotRecord};
 pub use error::{DecodeError, DecodeErrorKind, WalError};
 pub use reader::{EntryReader, SCAN_BYTES};
 pub use recover::{
-    AppliedFloor, Opened, newest_snapshot_record, read, read_continuous, read_newest, read_within, snapshot_records,
+    AppliedFloor, Opened, Scanned, newest_snapshot_record, read, read_newest, read_within, scan, snapshot_records,
     snapshot_records_from,
 };
 pub use repair::{RepairOutcome, repair};
-pub use replay::Recovered;
+pub use replay::{ReceivedSnapshot, Recovered};
 pub use segment::{DiskSpace, SEGMENT_BYTES, SegmentName, list_segments, purge, purge_one};
 pub use watermark::{WATERMARK_FILE, Watermark};
 pub use writer::{Batch, Report, Writer};

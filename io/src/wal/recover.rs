@@ -16,9 +16,9 @@ use super::entry::{self, Metadata, SnapshotRecord};
 use super::error::{DecodeError, DecodeErrorKind, WalError};
 use super::record::{CRC_FRAME_BYTES, FRAME_HEADER_BYTES, Kind};
 use super::repair::{back_up_segment, repair};
-use super::replay::{Recovered, Replay, or_malformed};
+use super::replay::{ReceivedSnapshot, Recovered, Replay, or_malformed};
 use super::segment::{SegmentName, is_zero_from, list_segments, select_segments};
-use super::{AppendPosition, Options, Wal, Watermark, parent};
+use super::{AppendPosition, Options, Wal, Watermark, is_at_end, parent};
 use crate::disk::{Access, Disk, File};
 use crate::fault::Fault;
 use crate::marks::Mark;
@@ -150,22 +150,32 @@ pub async fn read_within<D: Disk>(
     read_from(disk, dir, start, resident_bytes_max).await.map(|(recovered, _)| recovered)
 }
 
-/// Like [`read_within`], for a `start` that need not be the newest snapshot record. If the member has received a later
-/// snapshot, returns the log as it was before, and the snapshot's position.
-pub async fn read_continuous<D: Disk>(
+/// A log that was read from any position, not only from the newest snapshot record.
+pub struct Scanned {
+    pub log: Recovered,
+    pub received: Option<ReceivedSnapshot>,
+    /// Whether data follows the last readable record, as after a torn write or a lost sector.
+    pub has_unread_data: bool,
+}
+
+/// Like [`read_within`], for a `start` that a received snapshot may follow.
+pub async fn scan<D: Disk>(
     disk: &D,
     dir: &Path,
     start: LogPosition,
     resident_bytes_max: u64,
-) -> Result<(Recovered, Option<LogPosition>), WalError> {
+) -> Result<Scanned, WalError> {
     let names = list_segments(disk, dir).await?;
     let mut decoder = open_decoder(disk, dir, select_segments(dir, &names, start.index)?).await?;
     let mut replay = Replay::new(start, resident_bytes_max);
-    let snapshot = match replay.run_until_snapshot(&mut decoder).await {
-        Err(error) if error.is_repairable() => None,
-        result => result?,
-    };
-    Ok((replay.finish(dir)?.0, snapshot))
+    match replay.run(&mut decoder).await {
+        Err(WalError::Corrupt(_)) if replay.received.is_some() => {}
+        Err(error) if !error.is_repairable() => return Err(error),
+        Ok(()) | Err(_) => {}
+    }
+    let end =
+        DecodeError { kind: DecodeErrorKind::TornWrite, file: decoder.path().to_owned(), offset: decoder.offset() };
+    Ok(Scanned { received: replay.received, has_unread_data: !is_at_end(disk, &end).await, log: replay.finish(dir)?.0 })
 }
 
 /// Like [`read`], starting at the newest snapshot record. If the hint `expected` is that record, the WAL is read only

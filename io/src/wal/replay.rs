@@ -49,6 +49,14 @@ impl Recovered {
     }
 }
 
+/// A leader's snapshot after the start of a replay. The entries before it are missing, or may never have been committed.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct ReceivedSnapshot {
+    pub index: Index,
+    /// The commit index before it arrived.
+    pub commit: Index,
+}
+
 /// The state of a WAL replay.
 pub(super) struct Replay {
     start: LogPosition,
@@ -60,6 +68,8 @@ pub(super) struct Replay {
     /// The last entry that was skipped because it is at or before the start.
     last_skipped: Option<LogPosition>,
     last_index: Index,
+    /// The first one. A boot starts at the newest snapshot, so only the tools need it.
+    pub(super) received: Option<ReceivedSnapshot>,
 }
 
 impl Replay {
@@ -74,6 +84,7 @@ impl Replay {
             snapshots: Vec::new(),
             last_skipped: None,
             last_index: Index::ZERO,
+            received: None,
         }
     }
 
@@ -87,23 +98,6 @@ impl Replay {
             self.on_record(decoder, record)?;
         }
         Ok(())
-    }
-
-    /// Like [`Self::run`], but stops before a leader's snapshot that follows the start, and returns its position.
-    pub(super) async fn run_until_snapshot<F: File>(
-        &mut self,
-        decoder: &mut Decoder<F>,
-    ) -> Result<Option<LogPosition>, WalError> {
-        while let Some(record) = decoder.next().await? {
-            if record.kind == Kind::Snapshot {
-                let position = or_malformed(decoder, entry::decode_snapshot(record.data.clone()))?.position;
-                if self.start.index < position.index && !self.entries.contains(position) {
-                    return Ok(Some(position));
-                }
-            }
-            self.on_record(decoder, record)?;
-        }
-        Ok(None)
     }
 
     fn on_record<F: File>(&mut self, decoder: &Decoder<F>, record: Record) -> Result<(), WalError> {
@@ -139,6 +133,9 @@ impl Replay {
     /// A snapshot record for an entry that was read only means that the store contains that entry. Any other record
     /// belongs to a leader's snapshot and invalidates the entries read before it.
     fn on_snapshot(&mut self, position: LogPosition) {
+        if self.start.index < position.index && !self.entries.contains(position) {
+            self.received.get_or_insert(ReceivedSnapshot { index: position.index, commit: self.hard_state.commit });
+        }
         let is_local = position != self.start || position == LogPosition::ZERO || self.last_skipped == Some(position);
         if !is_local {
             self.entries.clear();

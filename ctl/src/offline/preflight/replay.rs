@@ -89,7 +89,7 @@ pub(super) fn check(
 fn apply_until(store: &Store<Lmdb>, wal_dir: &Path, end: Index) -> Result<(), ToolError> {
     // The membership is not compared, because it depends on this setting.
     store.limit_learners(usize::MAX);
-    let (start, mut continuation) = (store.applied().index, read_wal_after(store, wal_dir)?);
+    let (start, mut continuation) = (store.applied().index, read_wal_after(store, wal_dir, None)?);
     let cause = match continuation.defect.take() {
         Some(Defect::Corrupt(damage)) => return Err(damage.into()),
         Some(defect @ Defect::Snapshot(_)) => format!("{defect}: use a newer snapshot, or another member"),

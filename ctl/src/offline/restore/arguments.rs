@@ -86,7 +86,7 @@ struct RestorePoint {
     /// The WAL directory to replay, if separate from --from-data-dir.
     #[arg(long, value_name = "DIR")]
     from_wal_dir: Option<PathBuf>,
-    /// Restores even if the replay omits writes. Of a corrupt WAL, it replays the intact entries.
+    /// Restores even if the replay omits writes. Of a corrupt WAL, it replays the entries up to the damage.
     #[arg(long)]
     accept_data_loss: bool,
 }

@@ -5,11 +5,13 @@
 use std::path::{Path, PathBuf};
 
 use detcd_core::raft::LogPosition;
+use detcd_io::disk::RealDisk;
 use detcd_io::store::Store;
 use detcd_io::store::lmdb::Lmdb;
+use detcd_io::wal;
 use detcd_io::workers::replay::replay;
 
-use crate::offline::continuation::{Continuation, NOT_CONTINUED};
+use crate::offline::continuation::{Continuation, Defect, NOT_CONTINUED};
 use crate::offline::source::Source;
 use crate::offline::{ToolError, block_on, lmdb_copy, load_store, refused};
 use crate::text::eprint_line;
@@ -36,29 +38,38 @@ impl WalReplay {
         scratch: &Path,
     ) -> Result<Source, ToolError> {
         let store = load_store(lmdb_copy::copy(backup, scratch)?)?;
-        let revision = target.unwrap_or(i64::MAX);
-        if store.current() < revision {
-            let (start, mut continuation) = (last_applied(&store), read_wal_after(&store, &self.wal_dir)?);
-            self.check_omissions(start, &continuation, target)?;
-            while store.current() < revision {
-                let entries = continuation.batch_after(store.applied().index)?;
-                if entries.is_empty() {
-                    break;
-                }
-                block_on(replay(&store, entries, revision))?;
-            }
-            if let Some(defect) = continuation.defect.filter(|_| Some(store.current()) < target) {
-                let cause = format!("the replay ends at revision {}, before {revision}: {defect}", store.current());
-                return Err(refused(&self.wal_dir, format!("{cause}; use a newer backup, or another member's WAL")));
-            }
-            let known_commit = continuation.log.hard_state.commit.max(start.index);
-            if known_commit < store.applied().index && store.membership().iter().len() > 1 {
-                eprint_line(
-                    "Note: the last entries were not known to be committed; if this member was partitioned, use another member's WAL",
-                );
-            }
+        if target.is_none_or(|revision| store.current() < revision) {
+            self.replay_onto(&store, target)?;
         }
         Ok(Source::from_store(&backup.path, store.backend().clone()))
+    }
+
+    fn replay_onto(&self, store: &Store<Lmdb>, target: Option<i64>) -> Result<(), ToolError> {
+        let own_owner = self.displaced_wal_dir.as_ref().map(|dir| block_on(wal::read_owner(&RealDisk::default(), dir)));
+        let cluster = own_owner.and_then(|owner| Some(owner.ok()??.cluster));
+        let mut continuation = read_wal_after(store, &self.wal_dir, cluster)?;
+        if matches!(continuation.defect, Some(Defect::BehindStore)) && !self.is_own {
+            return Err(refused(&self.wal_dir, NOT_CONTINUED.to_owned()));
+        }
+        let revision = target.unwrap_or(i64::MAX);
+        while store.current() < revision {
+            let entries = continuation.batch_after(store.applied().index)?;
+            if entries.is_empty() {
+                break;
+            }
+            block_on(replay(store, entries, revision))?;
+        }
+        if let Some(defect) = continuation.defect.as_ref().filter(|_| Some(store.current()) < target) {
+            let cause = format!("the replay ends at revision {}, before {revision}: {defect}", store.current());
+            return Err(refused(&self.wal_dir, format!("{cause}; use a newer backup, or another member's WAL")));
+        }
+        self.check_omissions(&continuation, last_applied(store), target.is_some())?;
+        if continuation.committed().index < store.applied().index && store.membership().iter().len() > 1 {
+            eprint_line(
+                "Note: the last entries were not known to be committed; if this member was partitioned, use another member's WAL",
+            );
+        }
+        Ok(())
     }
 }
 
@@ -67,9 +78,18 @@ fn last_applied(store: &Store<Lmdb>) -> LogPosition {
     LogPosition::new(applied.index, applied.term)
 }
 
-pub(in crate::offline) fn read_wal_after(store: &Store<Lmdb>, wal_dir: &Path) -> Result<Continuation, ToolError> {
+/// A store does not record its `cluster`. If that is unknown, only its own members' WALs are accepted.
+pub(in crate::offline) fn read_wal_after(
+    store: &Store<Lmdb>,
+    wal_dir: &Path,
+    cluster: Option<u64>,
+) -> Result<Continuation, ToolError> {
     let continuation = Continuation::read(wal_dir, last_applied(store))?;
-    let membership = store.membership();
-    let is_known = membership.iter().len() == 0 || membership.get(continuation.log.metadata.member).is_some();
-    if is_known { Ok(continuation) } else { Err(refused(wal_dir, NOT_CONTINUED.to_owned())) }
+    let (membership, owner) = (store.membership(), continuation.log.metadata);
+    let is_known =
+        membership.iter().len() == 0 || membership.get(owner.member).is_some() || cluster == Some(owner.cluster);
+    if !is_known || matches!(continuation.defect, Some(Defect::Diverged)) {
+        return Err(refused(wal_dir, NOT_CONTINUED.to_owned()));
+    }
+    Ok(continuation)
 }

@@ -1,82 +1,90 @@
 //! Finds the writes that a WAL replay would omit.
 //!
-//! Invariant: an omission is never silent. If the files prove one, the restore needs `--accept-data-loss`. If they
-//! cannot rule one out, it warns.
-
-use std::path::Path;
+//! Invariant: an omission is never silent. If a WAL proves one, the restore needs `--accept-data-loss`. If a live copy
+//! can explain it, or the files cannot rule it out, the restore warns.
 
 use detcd_core::raft::LogPosition;
-use detcd_io::disk::RealDisk;
 use detcd_io::fault::Fault;
-use detcd_io::wal::Watermark;
 
 use super::forward::WalReplay;
-use crate::offline::continuation::{Continuation, Defect, NOT_CONTINUED};
+use crate::offline::continuation::{Continuation, Defect};
 use crate::offline::source::{NO_WAIT, Source};
-use crate::offline::wal_span::WalSpan;
-use crate::offline::{ToolError, block_on, refused};
+use crate::offline::wal_span::{WalSpan, last_synced};
+use crate::offline::{ToolError, refused};
 use crate::text::eprint_line;
 
+const OTHER_WAL: &str = "use another member's WAL";
+const OWN_WAL: &str = "omit --from-data-dir and --from-wal-dir";
+
+fn describe(position: LogPosition) -> String {
+    format!("entry {} of term {}", position.index, position.term.0)
+}
+
 impl WalReplay {
-    /// `start` is the backup's position. With a `target` revision, later writes are meant to be omitted.
+    /// `end` is the last replayed entry. With a target revision, later writes are meant to be omitted.
     pub(super) fn check_omissions(
         &self,
-        start: LogPosition,
-        continuation: &Continuation,
-        target: Option<i64>,
+        replayed: &Continuation,
+        end: LogPosition,
+        has_target: bool,
     ) -> Result<(), ToolError> {
-        let end = continuation.last;
-        if matches!(continuation.defect, Some(Defect::BehindStore)) && !self.is_own {
-            return Err(refused(&self.wal_dir, NOT_CONTINUED.to_owned()));
-        }
-        if target.is_none() {
-            self.check_store(end)?;
-            self.check_own_wal(start, end)?;
-        }
-        match &continuation.defect {
+        self.compare_with_store(replayed, end, has_target);
+        self.compare_with_own_wal(replayed, end, has_target)?;
+        match &replayed.defect {
             // Records after the damage may replace entries before it, so a target does not make the damage harmless.
             Some(defect @ Defect::Corrupt(_)) => {
-                let synced = last_synced(&self.wal_dir).map(|it| format!(", of {} that were synced", it.index));
-                let cause = format!("{defect}. The replay ends at entry {}{}", end.index, synced.unwrap_or_default());
-                self.omit(&cause, "use another member's WAL")
+                let synced = last_synced(&self.wal_dir).map(|it| format!(", and the last synced one is {}", it.index));
+                let intact = replayed.last.index;
+                self.omit(
+                    &format!("{defect}; the last intact entry is {intact}{}", synced.unwrap_or_default()),
+                    OTHER_WAL,
+                )
             }
-            Some(defect @ Defect::Snapshot(_)) if target.is_none() => {
-                self.omit(&defect.to_string(), "use a newer backup, or another member's WAL")
+            None => Ok(()),
+            Some(_) if has_target => Ok(()),
+            Some(defect @ Defect::Snapshot(_)) if self.is_own => {
+                self.omit(&defect.to_string(), "start that member with --force-new-cluster, which installs it")
             }
-            Some(defect) if target.is_none() => {
-                let name = self.wal_dir.display();
-                eprint_line(format!("Warning: {name}: {defect}, as in a live copy. The newest writes may be missing"));
+            Some(defect @ Defect::Snapshot(_)) => self.omit(&defect.to_string(), OTHER_WAL),
+            Some(defect) => {
+                eprint_line(format!("Warning: {}: {defect}. The newest writes may be missing", self.wal_dir.display()));
                 Ok(())
             }
-            Some(_) | None => Ok(()),
         }
     }
 
     fn omit(&self, cause: &str, remedy: &str) -> Result<(), ToolError> {
         if !self.accepts_loss {
-            let cause =
-                format!("{cause}. To keep the writes, {remedy}. To restore without them, add --accept-data-loss");
+            let cause = format!("{cause}. Writes may be lost: {remedy}, or add --accept-data-loss");
             return Err(refused(&self.wal_dir, cause));
         }
         eprint_line(format!("Warning: {}: {cause}", self.wal_dir.display()));
         Ok(())
     }
 
-    /// Compares the replay with the store beside the WAL, unless that is corrupt or in use.
-    fn check_store(&self, end: LogPosition) -> Result<(), ToolError> {
-        let Some(data_dir) = &self.data_dir else { return Ok(()) };
-        match Source::open_data_dir(data_dir, NO_WAIT).and_then(|store| store.applied()) {
-            Ok(applied) if end < applied => {
-                let (name, end, applied) = (data_dir.display(), end.index, applied.index);
-                let cause = format!("the replay ends at entry {end}, but the store of {name} has entry {applied}");
-                self.omit(&cause, &format!("restore {name} itself"))
-            }
-            Ok(_) | Err(_) => Ok(()),
+    /// Warns if the store beside the WAL is ahead of it, unless that store is corrupt or in use.
+    fn compare_with_store(&self, replayed: &Continuation, end: LogPosition, has_target: bool) {
+        // The leader of a later term may have replaced entries that were not committed.
+        let may_be_replaced = |applied: LogPosition| replayed.committed() < end && end.term < applied.term;
+        if let Some(data_dir) = &self.data_dir
+            && let Ok(applied) = Source::open_data_dir(data_dir, NO_WAIT).and_then(|store| store.applied())
+            && replayed.last < applied
+            && (!has_target || may_be_replaced(applied))
+        {
+            let (name, last, applied) = (data_dir.display(), describe(replayed.last), describe(applied));
+            eprint_line(format!(
+                "Warning: the WAL can be replayed up to {last}, but the store of {name} has {applied}. To keep its writes, restore {name} itself"
+            ));
         }
     }
 
     /// Compares the replay with the WAL of the restored directory. A killed member has its newest writes only there.
-    fn check_own_wal(&self, start: LogPosition, end: LogPosition) -> Result<(), ToolError> {
+    fn compare_with_own_wal(
+        &self,
+        replayed: &Continuation,
+        end: LogPosition,
+        has_target: bool,
+    ) -> Result<(), ToolError> {
         let Some(own_wal) = &self.displaced_wal_dir else { return Ok(()) };
         let name = own_wal.display();
         if !own_wal.try_exists().map_err(Fault::disk("look for", own_wal))? {
@@ -86,16 +94,23 @@ impl WalReplay {
             return Ok(());
         }
         // If that WAL cannot be read at all, the other one must remain usable.
-        if Continuation::read(own_wal, start).is_ok_and(|own| end < own.last) {
-            let cause = format!("it lacks the newest entries of {name}");
-            return self.omit(&cause, "omit --from-data-dir and --from-wal-dir");
+        if let Ok(own) = Continuation::read(own_wal, replayed.start) {
+            // A forced cluster has a later term, although it may lack committed entries.
+            let is_behind = end < own.last || end.index < own.committed().index;
+            if is_behind && !has_target {
+                return self.omit(&format!("it lacks the newest entries of {name}"), OWN_WAL);
+            }
+            if !(if is_behind { own.agrees_with(replayed, end) } else { replayed.agrees_with(&own, own.committed()) }) {
+                return self.omit(&format!("its entries differ from those of {name}"), OWN_WAL);
+            }
+        }
+        if has_target {
+            return Ok(());
         }
         let span = WalSpan::read(own_wal);
         match (span.as_ref().map_or_else(|_| last_synced(own_wal), |span| Some(span.last)), span) {
-            (Some(last), _) if end < last => {
-                let cause = format!("the replay ends at entry {}, but {name} had entry {}", end.index, last.index);
-                self.omit(&cause, "use another member's WAL")
-            }
+            (Some(last), _) if end < last => self
+                .omit(&format!("the replay ends at {}, but {name} had {}", describe(end), describe(last)), OTHER_WAL),
             (_, Err(damage)) => {
                 eprint_line(format!("Warning: cannot check {name} for later writes: {damage}"));
                 Ok(())
@@ -103,10 +118,4 @@ impl WalReplay {
             (_, Ok(_)) => Ok(()),
         }
     }
-}
-
-/// The last entry that the watermark records. Its term is at most that of the vote, which stands in for it.
-fn last_synced(wal_dir: &Path) -> Option<LogPosition> {
-    let watermark = block_on(Watermark::read(&RealDisk::default(), wal_dir)).ok()??;
-    Some(LogPosition::new(watermark.last, watermark.ballot.term))
 }
