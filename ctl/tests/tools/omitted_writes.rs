@@ -1,4 +1,4 @@
-//! Tests that a restore which replays a WAL never omits acknowledged writes silently, and of the advice that leads to it.
+//! Tests that a WAL replay never omits acknowledged writes silently, and of the advice that leads to one.
 
 use detcd_core::ids::{Index, Term};
 use detcd_core::raft::{Configuration, Entry, HardState, LogPosition, Snapshot, Sync, Write};

@@ -49,7 +49,7 @@ impl Recovered {
     }
 }
 
-/// A leader's snapshot after the start of a replay. The entries before it are missing, or may never have been committed.
+/// A leader's snapshot after the start of a replay. The entries before it are missing, or may be uncommitted.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct ReceivedSnapshot {
     pub index: Index,
