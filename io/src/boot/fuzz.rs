@@ -227,7 +227,11 @@ impl World {
             {
                 continue;
             }
-            let is_copy = |other: &Path| other.to_string_lossy().starts_with(&*text);
+            // Importing etcd's database again sets the store aside.
+            let paths = &self.config.paths;
+            let set_aside = path.strip_prefix(paths.store()).ok().map(|name| paths.stale_store().join(name));
+            let is_copy =
+                |other: &Path| other.to_string_lossy().starts_with(&*text) || set_aside.as_deref() == Some(other);
             // A forced new cluster appends to the WAL, so compare prefixes.
             let is_same =
                 |candidate: &Option<Vec<u8>>| trimmed(candidate.as_ref()).starts_with(trimmed(content.as_ref()));
