@@ -4,6 +4,7 @@
 
 use std::path::PathBuf;
 
+use detcd_core::ids::Index;
 use detcd_core::membership::auto_cluster::recovery::Survivor;
 use detcd_core::raft::LogPosition;
 
@@ -23,11 +24,16 @@ pub(super) struct StoppedMember {
     pub(super) has_separate_wal: bool,
     /// The position of the store, unless it is corrupt.
     pub(super) intact_store: Option<LogPosition>,
-    /// Whether a start would rebuild a corrupt store from the WAL. It does not rebuild etcd's database.
-    pub(super) can_rebuild: bool,
+    /// Whether its store is etcd's database, which can be neither rebuilt nor salvaged.
+    pub(super) is_etcd: bool,
 }
 
 impl StoppedMember {
+    /// Whether a start would rebuild a corrupt store from the WAL.
+    fn can_rebuild(&self) -> bool {
+        !self.is_etcd && self.wal.is_some_and(|wal| wal.base.index == Index::ZERO)
+    }
+
     /// The last readable entry.
     fn last(&self) -> Option<Reach> {
         let ranked = self.survivor.as_ref().map(|survivor| LogPosition::new(survivor.index, survivor.term));
@@ -89,7 +95,7 @@ pub(super) fn advise(members: &[StoppedMember]) -> Vec<String> {
         .filter(|replay| intact < Some(replay.reach))
         .max_by_key(|replay| (replay.reach, replay.is_complete, replay.base.last()));
     let reach = replay.as_ref().map(|replay| replay.reach).or(intact);
-    let newest = donors().max_by_key(|donor| (donor.last(), donor.can_rebuild)).filter(|donor| reach < donor.last());
+    let newest = donors().max_by_key(|donor| (donor.last(), donor.can_rebuild())).filter(|donor| reach < donor.last());
     let advice = newest.map(advise_without_base).into_iter().chain(replay.map(|replay| replay.advice()));
     describe_forks(members).chain(advice).collect()
 }
@@ -115,9 +121,9 @@ fn describe_forks(members: &[StoppedMember]) -> impl Iterator<Item = String> {
 fn advise_without_base(donor: &StoppedMember) -> String {
     let restore = format!("restore a recent backup with {}", donor.replay_flags());
     let action = match donor.survivor {
-        _ if donor.can_rebuild => "force it: its WAL can rebuild the store".to_owned(),
-        Some(_) => format!("{restore}, or use detcdutl verify {} --salvage FILE", quote(&donor.name)),
-        None => restore,
+        _ if donor.can_rebuild() => "force it: its WAL can rebuild the store".to_owned(),
+        Some(_) if !donor.is_etcd => format!("{restore}, or use detcdutl verify {} --salvage FILE", quote(&donor.name)),
+        _ => restore,
     };
     format!("{} has the newest entries, and no intact store leads up to them. To keep them, {action}", donor.name)
 }

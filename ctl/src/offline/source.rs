@@ -281,7 +281,7 @@ pub(super) fn locate_lmdb(path: &Path, timeout: Duration) -> Result<Option<Locke
     Ok(is_detcd.then_some(LockedStore { file, _member: member }))
 }
 
-fn has_used_database(paths: &MemberPaths) -> bool {
+pub(super) fn has_used_database(paths: &MemberPaths) -> bool {
     block_on(rollback::has_used_database(&RealDisk::default(), paths))
 }
 

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use detcd_core::ids::Index;
 use detcd_core::membership::Membership;
 use detcd_core::membership::auto_cluster::recovery::Survivor;
 use detcd_core::raft::LogPosition;
@@ -18,7 +17,7 @@ use detcd_io::fault::Fault;
 use detcd_io::store::buckets::Bucket;
 
 use super::replay_advice::{self, StoppedMember};
-use super::source::{LMDB_FILE, Source};
+use super::source::{LMDB_FILE, Source, has_used_database};
 use super::wal_span::WalSpan;
 use super::{ToolError, block_on, refused, verify};
 use crate::data_dir::member_paths;
@@ -70,8 +69,7 @@ impl StoppedMember {
         }
         let wal = WalSpan::read(&paths.wal_dir).ok();
         let has_store = paths.store().join(LMDB_FILE).exists() || paths.etcd_store().exists();
-        let is_etcd = paths.etcd_store().exists() && !paths.store().exists();
-        let can_rebuild = !is_etcd && wal.is_some_and(|wal| wal.base.index == Index::ZERO);
+        let is_etcd = paths.etcd_store().exists() && (!paths.store().exists() || has_used_database(&paths));
         let unusable = |cause: &dyn Display| {
             eprint_line(format!("Warning: {name} is unusable: {cause}"));
             if !paths.wal_dir.exists() {
@@ -89,7 +87,7 @@ impl StoppedMember {
         };
         let generation = block_on(volume::origin(&RealDisk::default(), &paths))?.generation;
         let wal_dir = paths.wal_dir;
-        Ok(Self { name, survivor, generation, wal, wal_dir, has_separate_wal, intact_store, can_rebuild })
+        Ok(Self { name, survivor, generation, wal, wal_dir, has_separate_wal, intact_store, is_etcd })
     }
 }
 

@@ -326,3 +326,14 @@ fn advised_restore_accepts_the_loss_of_a_corrupt_later_wal() {
     let ranking = member.run("rm v2/member/lmdb/data.mdb; detcdutl survivors v2 v3 2>&1");
     assert_eq!(restore(&mut member, advised_arguments(&ranking)).1, "value2");
 }
+
+#[test]
+fn ranking_advises_neither_a_rebuild_nor_a_salvage_of_etcds_database() {
+    let member = survivors();
+    // As after a rollback, detcd's store is still there at first.
+    member.run("detcdutl export --data-dir v3 --in-place; echo older >v3/member/lmdb/exported");
+    for change in ["touch v3/member/corrupt", "rm -r v3/member/lmdb"] {
+        let ranking = member.run(&format!("{change}; detcdutl survivors v3 2>&1"));
+        assert!(ranking.ends_with("restore a recent backup with --from-data-dir v3\n"), "{ranking}");
+    }
+}
