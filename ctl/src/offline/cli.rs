@@ -118,7 +118,10 @@ fn run() -> Outcome {
         Command::Defrag(defrag) => defrag.run(timeout),
         Command::Migrate(migrate) => migrate.run(timeout),
         Command::Export { data_dir, wal_dir, output_dir: None, in_place: true, quota_backend_bytes } => {
-            let digest = block_on(export::export_in_place(&MemberPaths::new(data_dir.clone(), wal_dir)))?;
+            // Verifying the store yields, which `block_on` does not allow.
+            let runtime = tokio::runtime::Builder::new_current_thread().build();
+            let runtime = runtime.map_err(|error| Exit::ERROR.with_message(format!("cannot export: {error}")))?;
+            let digest = runtime.block_on(export::export_in_place(&MemberPaths::new(data_dir.clone(), wal_dir)))?;
             export::warn_if_over_quota(&data_dir, quota_backend_bytes);
             print_line(format!(
                 "exported {} in place: {} rows (hash {:x})",

@@ -6,6 +6,7 @@
 //! Only lock files are written in the member's own directory. The output appears in one rename, complete and durable,
 //! or not at all.
 
+use std::future::ready;
 use std::path::Path;
 
 use detcd_io::boot::data_dir::{DataDir, MemberDir, Presence};
@@ -84,7 +85,7 @@ pub async fn export_in_place(paths: &MemberPaths) -> Result<Digest, ToolError> {
     let _lock = lock_member_dir(&disk, paths).await?;
     let to_error = |error| refused(&paths.data_dir, format!("export failed: {error}"));
     let _wal = lock_wal(&disk, &paths.wal_dir).await.map_err(to_error)?;
-    rollback::remove_if_unused(&disk, paths).await?;
+    rollback::retire_if_unused(&disk, paths, |store| ready(open_lmdb(&store))).await?;
     ensure_no_etcd_store(&disk, paths).await?;
     let digest = rollback::export(&disk, paths, &open_lmdb(&paths.store())?).await.map_err(to_error)?;
     let data = paths.store().join("data.mdb");

@@ -20,3 +20,4 @@ mod preflight;
 mod quota;
 mod reports;
 mod restore;
+mod rollback;

@@ -56,12 +56,18 @@ impl Member {
 
     /// Kills the running member, if any, and starts a new one with `flags`.
     pub(crate) fn start(&mut self, flags: &str) {
+        let log = self.try_start(flags);
+        assert!(log.contains("ready to serve"), "{log}");
+    }
+
+    /// Like [`Self::start`], but the member may fail. Returns its log.
+    pub(crate) fn try_start(&mut self, flags: &str) -> String {
         self.kill();
         self.run("detcd --version || { echo 'build it first: cargo build -p detcd-server' >&2; false; }");
         let urls = "--listen-client-urls unix://c:1 --advertise-client-urls unix://c:1 --listen-peer-urls unix://p:1";
         self.process = Some(self.spawn(&format!("detcd {urls} --bcrypt-cost 4 {flags}"), "log"));
         eventually(|| ["ready to serve", "fatal", "--help"].iter().any(|marker| self.read("log").contains(marker)));
-        assert!(self.read("log").contains("ready to serve"), "{}", self.read("log"));
+        self.read("log")
     }
 
     pub(crate) fn kill(&mut self) {

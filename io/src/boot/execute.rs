@@ -21,7 +21,7 @@ use prost::Message as _;
 
 use super::data_dir::Presence;
 use super::force_new_cluster;
-use super::import::import;
+use super::import::{import, lock_wal, rollback};
 use super::inspect::{DataDirLock, MemberPaths, inspect, lock_data_dir, sync_ancestors};
 use super::machine::Machine;
 use super::marker;
@@ -192,6 +192,7 @@ async fn boot_with<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>>(
     on_corruption: OnCorruption,
 ) -> Result<Booted<D, B>, BootError> {
     let (lock, StartPlan { plan, warnings }) = lock_and_plan(disk, boot_config).await?;
+    let plan = retire_unused_database(disk, &boot_config.paths, plan, &open).await?;
     let wal_options = boot_config.wal_options();
     prepare_files(disk, boot_config, &plan, &open, on_corruption).await?;
     let existing_members = if let Plan::Create(create) = &plan { create.existing_members.clone() } else { Vec::new() };
@@ -235,7 +236,7 @@ async fn boot_with<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>>(
     let config = Config { id: metadata.member, ..boot_config.raft.clone() };
     let raft = Raft::restore_with_evicted(config, restored, recovered.evicted).map_err(BootError::Malformed)?;
     wal.start_watermark(applied).await?;
-    super::rollback::clean_up(disk, &boot_config.paths).await;
+    rollback::clean_up(disk, &boot_config.paths).await;
     if !is_read_only && (on_corruption == OnCorruption::TolerateValues || !matches!(plan, Plan::Restart(_))) {
         // The marker was about another store.
         marker::remove(disk, &boot_config.paths).await?;
@@ -255,6 +256,27 @@ async fn boot_with<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>>(
     })
 }
 
+/// A start that keeps detcd's store beside a database of etcd is an ordinary restart, to which the corruption markers
+/// apply.
+async fn retire_unused_database<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>>(
+    disk: &D,
+    paths: &MemberPaths,
+    plan: Plan,
+    open: &impl Fn(PathBuf) -> F,
+) -> Result<Plan, BootError> {
+    if plan != Plan::Import(Import::Reimport) {
+        return Ok(plan);
+    }
+    let _wal_lock = lock_wal(disk, &paths.wal_dir).await?;
+    match rollback::retire_if_unused(disk, paths, open).await {
+        Ok(false) => return Ok(plan),
+        Ok(true) => {}
+        Err(fault) if fault.is_store_corrupt() => rollback::set_export_aside(disk, paths, &fault).await?,
+        Err(fault) => return Err(fault.into()),
+    }
+    Ok(Plan::Restart(Restart { store: Presence::Present }))
+}
+
 /// Creates or imports what the plan calls for, so that the WAL and the store can be opened.
 async fn prepare_files<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>>(
     disk: &D,
@@ -270,7 +292,7 @@ async fn prepare_files<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>
     sync_ancestors(disk, &boot_config.paths.member()).await?;
     sync_ancestors(disk, wal_parent).await?;
     if !matches!(plan, Plan::Restart(Restart { store: Presence::Present }) | Plan::Import(Import::Reimport)) {
-        // It belongs to another store, which its fingerprint shows too. A reimport may keep the store.
+        // It belongs to another store, which its fingerprint shows too. A reimport may still be refused.
         let _ = disk.remove_file(&boot_config.paths.key_index()).await;
     }
     if matches!(plan, Plan::Restart(_)) {

@@ -63,8 +63,8 @@ where
         check_marker(disk, paths).await?;
         return finish(disk, paths).await;
     }
-    if kind == Import::Reimport && !rollback::choose_etcd_store(disk, config).await? {
-        return Ok(());
+    if kind == Import::Reimport {
+        rollback::choose_etcd_store(disk, config).await?;
     }
     let source = preflight::open_source(disk, paths).await?;
     preflight::check(disk, config, &source).await?;

@@ -384,7 +384,7 @@ fn describe_misplaced_row(row: MisplacedRow) -> String {
     format!("{:?} at revision {}_{}", row.reason, row.at.main, row.at.sub)
 }
 
-fn load_applied<B: Backend>(backend: &B) -> Result<Applied, Fault> {
+pub(crate) fn load_applied<B: Backend>(backend: &B) -> Result<Applied, Fault> {
     let read_u64 = |key: &[u8]| -> Result<u64, Fault> {
         let Some(bytes) = backend.get(Bucket::Meta, key)? else { return Ok(0) };
         let bytes =

@@ -5,22 +5,28 @@
 //! bbolt transaction. etcd commits to its database before it appends to the WAL, so an unchanged file means that etcd
 //! has not run.
 //!
-//! Invariant: detcd never writes while `member/snap/db` exists, so etcd never finds a stale database.
+//! Invariants:
+//! - detcd never writes while `member/snap/db` exists, so etcd never finds a stale database.
+//! - That file is deleted only if it is the export of a store that is still intact.
 
 use std::path::{Path, PathBuf};
 
 use detcd_core::ids::Index;
 
 use super::source::Source;
-use super::{MARKER_BYTES_MAX, discard, preflight, sync};
+use super::{MARKER_BYTES_MAX, preflight, sync};
 use crate::boot::execute::{BootConfig, BootError};
 use crate::boot::inspect::MemberPaths;
+use crate::boot::marker as corruption_marker;
 use crate::boot::refusal::StartRefusal;
-use crate::disk::{Access, Disk, File as _, exists, read_all, write_atomically};
+use crate::disk::{Access, Disk, File, exists, read_all, write_atomically};
 use crate::fault::Fault;
 use crate::store::backend::Backend;
 use crate::store::buckets::Bucket;
 use crate::store::database::{self, Digest};
+use crate::store::load::load_applied;
+use crate::store::online_copy::ChunkLimits;
+use crate::store::scrub::Scrub;
 use crate::wal;
 
 const MARKER: &str = "exported";
@@ -81,8 +87,8 @@ async fn stage<D: Disk, B: Backend>(
     Ok(digest)
 }
 
-/// Whether `member/snap/db` adds nothing to detcd's store. It is then either an export that etcd has not opened, or the
-/// empty database that etcd leaves when it fails to start without an export.
+/// Whether `member/snap/db` adds nothing to an intact store. It is then either an export that etcd has not opened, or
+/// the empty database that etcd leaves when it fails to start without an export.
 pub async fn is_unused<D: Disk>(disk: &D, paths: &MemberPaths) -> bool {
     let Ok(source) = preflight::open_source(disk, paths).await else { return false };
     adds_nothing(disk, paths, &source).await
@@ -97,34 +103,96 @@ pub async fn has_used_database<D: Disk>(disk: &D, paths: &MemberPaths) -> bool {
 }
 
 async fn adds_nothing<D: Disk>(disk: &D, paths: &MemberPaths, source: &Source<D::File>) -> bool {
-    let exported = read_all(disk, &marker(paths), MARKER_BYTES_MAX).await;
-    let has_keys = !matches!(source.rows(Bucket::Key).next().await, Ok(None));
-    exported.is_ok_and(|exported| exported == source.identity().as_bytes())
-        || source.applied().index == Index::ZERO && !has_keys
+    is_export(disk, paths, source).await || seems_empty(source).await
 }
 
-/// Removes `member/snap/db` if it [`is_unused`], and returns whether it did. The caller holds the locks of the
-/// directory and of the WAL.
+async fn is_export<D: Disk>(disk: &D, paths: &MemberPaths, source: &Source<D::File>) -> bool {
+    let exported = read_all(disk, &marker(paths), MARKER_BYTES_MAX).await;
+    exported.is_ok_and(|exported| exported == source.identity().as_bytes())
+}
+
+/// bbolt's data pages have no checksums, so a damaged database can seem empty too.
+async fn seems_empty<F: File>(source: &Source<F>) -> bool {
+    source.applied().index == Index::ZERO && matches!(source.rows(Bucket::Key).next().await, Ok(None))
+}
+
+/// Removes `member/snap/db` or sets it aside if it [`is_unused`], and returns whether it did. The caller holds the
+/// locks of the directory and of the WAL.
 ///
 /// # Errors
-/// A disk operation failed.
-pub async fn remove_if_unused<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<bool, Fault> {
-    if !is_unused(disk, paths).await {
+/// The store cannot be opened, or a disk operation failed. [`Fault::StoreCorrupt`] if the file is an export and may be
+/// the only good copy.
+pub async fn retire_if_unused<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>>(
+    disk: &D,
+    paths: &MemberPaths,
+    open: impl FnOnce(PathBuf) -> F,
+) -> Result<bool, Fault> {
+    let Ok(source) = preflight::open_source(disk, paths).await else { return Ok(false) };
+    if is_export(disk, paths, &source).await {
+        corruption_marker::check(disk, paths).await?;
+        verify_store(disk, &open(paths.store()).await?, source.applied().index).await?;
+        let path = paths.etcd_store();
+        disk.remove_file(&path).await.map_err(Fault::disk("remove", &path))?;
+        sync(disk, &paths.snap()).await?;
+        tracing::info!(path = %path.display(), "removed a database that etcd has not used");
+    } else if seems_empty(&source).await {
+        let path = set_database_aside(disk, paths).await?;
+        let hint = "delete it once the member is healthy";
+        tracing::warn!(path = %path.display(), hint, "set aside a database of etcd that seems empty");
+    } else {
         return Ok(false);
     }
-    let path = paths.etcd_store();
-    disk.remove_file(&path).await.map_err(Fault::disk("remove", &path))?;
-    sync(disk, &paths.snap()).await?;
-    tracing::info!(path = %path.display(), "removed a database that etcd has not used");
     Ok(true)
 }
 
-/// Leaves one of the two stores in place. Returns true if that is etcd's, which must then be imported.
-pub(super) async fn choose_etcd_store<D: Disk>(disk: &D, config: &BootConfig) -> Result<bool, BootError> {
-    let paths = &config.paths;
-    if remove_if_unused(disk, paths).await? {
-        return Ok(false);
+/// Reads every row, which a start with a saved key index does not.
+async fn verify_store<D: Disk>(disk: &D, backend: &impl Backend, exported: Index) -> Result<(), Fault> {
+    let mut scrub = Scrub::default();
+    while scrub.advance(backend, ChunkLimits::DEFAULT)?.is_some() {
+        disk.yield_now().await;
     }
+    let applied = load_applied(backend)?.index;
+    if applied < exported {
+        return Err(Fault::store_corrupt(format!("it ends at entry {applied}, before its export at {exported}")));
+    }
+    Ok(())
+}
+
+/// Makes way for the repair of a store that has `fault`. The export is not imported, because it has no checksums, and
+/// may share the store's fault.
+pub(in crate::boot) async fn set_export_aside<D: Disk>(
+    disk: &D,
+    paths: &MemberPaths,
+    fault: &Fault,
+) -> Result<(), Fault> {
+    corruption_marker::write(disk, paths, fault).await;
+    let path = set_database_aside(disk, paths).await?;
+    let hint = "if the member cannot repair its store, stop it, move member/lmdb away, and rename this file to db";
+    tracing::warn!(path = %path.display(), error = %fault, hint, "set aside the export of a corrupt store");
+    Ok(())
+}
+
+async fn set_database_aside<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<PathBuf, Fault> {
+    let database = paths.etcd_store();
+    let path = set_aside(disk, &database, &database.with_extension("unused")).await?;
+    sync(disk, &paths.snap()).await?;
+    Ok(path)
+}
+
+/// Renames `path` to `name`, or to `name.1` and so on if that is taken. Returns the new path.
+async fn set_aside<D: Disk>(disk: &D, path: &Path, name: &Path) -> Result<PathBuf, Fault> {
+    let (mut aside, mut number) = (name.to_owned(), 0_u64);
+    while exists(disk, &aside).await.map_err(Fault::disk("look for", &aside))? {
+        number += 1;
+        aside = name.with_added_extension(number.to_string());
+    }
+    disk.rename(path, &aside).await.map_err(Fault::disk("rename", path))?;
+    Ok(aside)
+}
+
+/// Sets detcd's store aside, if etcd's database can be imported in its place.
+pub(super) async fn choose_etcd_store<D: Disk>(disk: &D, config: &BootConfig) -> Result<(), BootError> {
+    let paths = &config.paths;
     let was_exported = exists(disk, &marker(paths)).await.map_err(Fault::disk("look for", &marker(paths)))?;
     // Without an export, a file that is not this member's database was put there manually.
     let refuse = |error| if was_exported { error } else { BootError::Refused(StartRefusal::TwoStores) };
@@ -140,11 +208,15 @@ pub(super) async fn choose_etcd_store<D: Disk>(disk: &D, config: &BootConfig) ->
     }
     // The saved index belongs to the store that is being replaced.
     let _ = disk.remove_file(&paths.key_index()).await;
-    discard(disk, &paths.stale_store()).await?;
-    disk.rename(&paths.store(), &paths.stale_store()).await.map_err(Fault::disk("rename", &paths.store()))?;
+    let stale = paths.stale_store();
+    if exists(disk, &stale).await.map_err(Fault::disk("look for", &stale))? {
+        // An earlier import left it for the operator to delete.
+        set_aside(disk, &stale, &stale).await?;
+    }
+    disk.rename(&paths.store(), &stale).await.map_err(Fault::disk("rename", &paths.store()))?;
     sync(disk, &paths.member()).await?;
-    tracing::warn!(previous = %paths.stale_store().display(), "etcd has run on this directory; importing its database");
-    Ok(true)
+    tracing::warn!(previous = %stale.display(), "etcd has run on this directory; importing its database");
+    Ok(())
 }
 
 /// Removes the leftovers of an export after a successful start. Errors are ignored, because the leftovers are harmless.
