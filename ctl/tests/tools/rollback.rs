@@ -3,6 +3,7 @@
 use crate::member::{Member, eventually};
 
 const EXPORT: &str = "detcdutl export --data-dir d --in-place";
+const AS_IF_ETCD_RAN: &str = "echo an earlier transaction >d/member/lmdb/exported";
 const CORRUPT_VALUE: &str = "LC_ALL=C sed -i s/precious/PRECIOUS/g d/member/lmdb/data.mdb";
 
 /// A stopped member with an export. Its WAL has a snapshot, so it cannot rebuild the store.
@@ -32,12 +33,14 @@ fn export_outlasts_a_store_that_was_damaged_since() {
     let mut member = exported();
     for damage in [CORRUPT_VALUE, "rm d/member/lmdb/data.mdb", "yes | head -c 65536 >d/member/lmdb/data.mdb"] {
         member.run(&format!("{EXPORT}; cp d/member/snap/db export; {damage}"));
-        // The member fails, or serves only reads.
-        let log = member.try_start("--data-dir d");
-        member.kill();
-        member.run("cmp export d/member/snap/db.unused");
-        assert!(log.contains("move member/lmdb away, and rename this file to db"), "{log}");
-        member.run("rm -r d/member/lmdb; mv d/member/snap/db.unused d/member/snap/db");
+        for _ in 0..2 {
+            // The member fails, or serves only reads.
+            let log = member.try_start("--data-dir d");
+            member.kill();
+            member.run("cmp export d/member/snap/db.exported");
+            assert!(log.contains("move member/lmdb away, rename this file to db"), "{log}");
+        }
+        member.run("rm -r d/member/lmdb; mv d/member/snap/db.exported d/member/snap/db");
         assert_serves_everything(&mut member);
     }
 }
@@ -51,14 +54,60 @@ fn repeated_export_keeps_the_first_if_the_store_is_damaged() {
 }
 
 #[test]
-fn export_does_not_cancel_a_requested_repair() {
+fn neither_an_export_nor_an_import_cancels_a_requested_repair() {
     let mut member = Member::new();
     member.run("detcdctl put k precious");
     member.stop();
-    member.run(&format!("{EXPORT}; cp d/member/snap/db first; touch d/member/corrupt"));
-    assert_serves_everything(&mut member);
-    assert!(member.read("log").contains("rebuilding the store from the WAL"), "{}", member.read("log"));
-    member.run("cmp first d/member/snap/db.unused");
+    for change in ["true", AS_IF_ETCD_RAN, "rm -r d/member/lmdb"] {
+        member.run(&format!("{EXPORT}; {change}; touch d/member/corrupt"));
+        assert_serves_everything(&mut member);
+        assert!(member.read("log").contains("rebuilding the store from the WAL"), "{change}: {}", member.read("log"));
+    }
+}
+
+#[test]
+fn export_does_not_block_the_salvage_of_a_wal() {
+    let mut member = exported();
+    member.run("LC_ALL=C sed -i s/precious/PRECIOUS/ d/member/wal/*.wal");
+    member.start("--data-dir d --force-new-cluster");
+    assert_eq!(member.run("detcdctl get k --print-value-only"), "precious\n");
+}
+
+#[track_caller]
+fn assert_starts_only_without_the_database(member: &mut Member) {
+    let log = member.try_start("--data-dir d");
+    assert!(log.contains("contains two stores") && log.contains("move it away"), "{log}");
+    member.kill();
+    member.run("rm d/member/snap/db");
+    assert_serves_everything(member);
+}
+
+#[test]
+fn corrupt_database_leaves_a_usable_store_in_place() {
+    let mut member = exported();
+    member.run("truncate -s 9000 d/member/snap/db");
+    assert_starts_only_without_the_database(&mut member);
+
+    // The import finds this only when it copies the row of revision 2.
+    member.run(&format!("{EXPORT}; {AS_IF_ETCD_RAN}"));
+    let path = member.path("d/member/snap/db");
+    let mut database = std::fs::read(&path).unwrap();
+    let revision = database.windows(9).position(|key| key == b"\0\0\0\0\0\0\0\x02_").unwrap();
+    database[revision + 7] = 0;
+    std::fs::write(path, database).unwrap();
+    assert_starts_only_without_the_database(&mut member);
+}
+
+#[test]
+fn wal_is_not_replayed_on_a_restored_database() {
+    let mut member = Member::new();
+    member.run("detcdctl put k old; detcdctl snapshot save backup; detcdctl put k precious");
+    member.stop();
+    member.run("detcdutl snapshot restore backup --data-dir r");
+    for export in [EXPORT, "true"] {
+        member.run(&format!("{export}; cp r/member/snap/db d/member/snap/db"));
+        assert_starts_only_without_the_database(&mut member);
+    }
 }
 
 #[test]
@@ -80,14 +129,14 @@ fn database_that_seems_empty_is_set_aside() {
 }
 
 #[test]
-fn later_import_keeps_the_store_that_an_earlier_one_set_aside() {
+fn every_import_keeps_the_store_that_it_replaces() {
     let mut member = Member::new();
-    for round in ["first", "second"] {
+    // Without the marker, the export stands for a database that etcd has rebuilt from the WAL.
+    for (copy, change) in [("first", "rm d/member/lmdb/exported"), ("second", AS_IF_ETCD_RAN)] {
         member.run("detcdctl put k precious");
         member.stop();
-        // Without the marker, this stands for a database that etcd has rebuilt from the WAL.
-        member.run(&format!("{EXPORT}; rm d/member/lmdb/exported; cp d/member/lmdb/data.mdb {round}"));
+        member.run(&format!("{EXPORT}; {change}; cp d/member/lmdb/data.mdb {copy}"));
         member.start("--data-dir d");
     }
-    member.run("cmp first d/member/lmdb.stale.1/data.mdb; cmp second d/member/lmdb.stale/data.mdb");
+    member.run("cmp first d/member/lmdb.stale/data.mdb; cmp second d/member/lmdb.stale.1/data.mdb");
 }

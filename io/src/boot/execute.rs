@@ -301,7 +301,10 @@ async fn prepare_files<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>
     match plan {
         // Drop the new WAL at once and reopen it below, so that there is only one recovery path.
         Plan::Create(create) => drop(bootstrap_wal(disk, wal_options.clone(), create).await?),
-        Plan::Import(import_kind) => import(disk, boot_config, *import_kind, open).await?,
+        Plan::Import(import_kind) => {
+            import(disk, boot_config, *import_kind, open).await?;
+            marker::check_requested(disk, &boot_config.paths).await?;
+        }
         Plan::Restart(_) if on_corruption == OnCorruption::Fail => marker::check(disk, &boot_config.paths).await?,
         Plan::Restart(_) => {}
     }

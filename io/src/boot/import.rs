@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use detcd_core::ids::Index;
 use detcd_core::raft::snapshot::Snapshot;
 
+use self::rollback::PreviousStore;
 use self::source::{Digest, DigestBuilder, Source};
 use super::execute::{BootConfig, BootError};
 use super::inspect::{IMPORT_MARKER, MemberPaths};
@@ -63,12 +64,14 @@ where
         check_marker(disk, paths).await?;
         return finish(disk, paths).await;
     }
-    if kind == Import::Reimport {
-        rollback::choose_etcd_store(disk, config).await?;
-    }
-    let source = preflight::open_source(disk, paths).await?;
-    preflight::check(disk, config, &source).await?;
-    wal::Watermark::remove(disk, &paths.wal_dir).await?;
+    let (source, previous) = if kind == Import::Reimport {
+        let previous = PreviousStore::read(disk, paths, open).await?;
+        (previous.open_successor(disk, config).await?, Some(previous))
+    } else {
+        let source = preflight::open_source(disk, paths).await?;
+        preflight::check(disk, config, &source).await?;
+        (source, None)
+    };
     let staged = paths.staged_store();
     discard(disk, &staged).await?;
     let stats = match stage(disk, config, &source, open).await {
@@ -76,13 +79,20 @@ where
         Err(error) => {
             // Report the original error. The next start discards anything left behind.
             let _ = discard(disk, &staged).await;
-            return Err(error);
+            return Err(match previous {
+                Some(previous) => previous.explain(error),
+                None => error,
+            });
         }
     };
     let marker = source.identity();
     write_atomically(disk, &staged, IMPORT_MARKER, marker.as_bytes()).await?;
     // Up to here, a cancelled start leaves etcd's database in use.
     disk.yield_now().await;
+    wal::Watermark::remove(disk, &paths.wal_dir).await?;
+    if let Some(previous) = previous {
+        previous.set_aside(disk, paths).await?;
+    }
     disk.rename(&staged, &paths.store()).await.map_err(Fault::disk("rename", &staged))?;
     sync(disk, &paths.member()).await?;
     let ImportStats { digest, keys, revision, applied } = stats;

@@ -62,7 +62,7 @@ impl MemberPaths {
         self.member().join("lmdb.tmp")
     }
 
-    /// detcd's previous store, set aside while importing the database of an etcd that ran after it.
+    /// detcd's previous store, set aside by importing the database of an etcd that ran after it.
     #[must_use]
     pub fn stale_store(&self) -> PathBuf {
         self.member().join("lmdb.stale")

@@ -45,6 +45,12 @@ pub async fn check<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<(), Fault> 
     Err(Fault::store_corrupt(format!("{} exists{}{cause}", path.display(), if cause.is_empty() { "" } else { ": " })))
 }
 
+/// Like [`check`], but only for an operator's marker. That one asks for a peer's data, so it outlasts an import.
+pub(super) async fn check_requested<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<(), Fault> {
+    let text = read_all(disk, &paths.corruption_marker(), CAUSE_BYTES_MAX).await;
+    if text.is_ok_and(|text| text.trim_ascii().is_empty()) { check(disk, paths).await } else { Ok(()) }
+}
+
 pub(crate) async fn remove<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<(), Fault> {
     remove_file(disk, paths, paths.corruption_marker()).await
 }

@@ -156,7 +156,7 @@ impl StartRefusal {
                 "if etcd ran with --wal-dir, pass the same value; the data directory was not modified".to_owned()
             }
             Self::TwoStores => {
-                "member/snap/db was not written by etcd on this WAL; move it away, or restore it with detcdutl snapshot restore".to_owned()
+                "member/snap/db is corrupt or was not written by etcd on this WAL; move it away, or restore it with detcdutl snapshot restore".to_owned()
             }
             Self::TwoWals => {
                 "if a server has run with --wal-dir since the directory was restored or exported, move member/wal away. Otherwise the WAL in --wal-dir is stale: move it away, then move the files in member/wal to --wal-dir or start without --wal-dir".to_owned()

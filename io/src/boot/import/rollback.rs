@@ -11,7 +11,7 @@
 
 use std::path::{Path, PathBuf};
 
-use detcd_core::ids::Index;
+use detcd_core::ids::{Index, Term};
 
 use super::source::Source;
 use super::{MARKER_BYTES_MAX, preflight, sync};
@@ -32,6 +32,9 @@ use crate::wal;
 const MARKER: &str = "exported";
 /// etcd removes files with this prefix when it starts.
 const STAGED: &str = "db.tmp.export";
+const KEPT_EXPORT: &str = "db.exported";
+const UNUSED: &str = "db.unused";
+const DELETE_HINT: &str = "delete it once the member is healthy";
 /// Free space that an export needs beyond the store's live data.
 const SLACK_BYTES: u64 = 4 << 20;
 
@@ -127,7 +130,12 @@ pub async fn retire_if_unused<D: Disk, B: Backend, F: Future<Output = Result<B, 
     paths: &MemberPaths,
     open: impl FnOnce(PathBuf) -> F,
 ) -> Result<bool, Fault> {
-    let Ok(source) = preflight::open_source(disk, paths).await else { return Ok(false) };
+    let source = match preflight::open_source(disk, paths).await {
+        // A corrupt WAL is repaired or salvaged only once the database is gone.
+        Err(BootError::Wal(_)) => Source::open(disk, paths.etcd_store()).await.ok(),
+        result => result.ok(),
+    };
+    let Some(source) = source else { return Ok(false) };
     if is_export(disk, paths, &source).await {
         corruption_marker::check(disk, paths).await?;
         verify_store(disk, &open(paths.store()).await?, source.applied().index).await?;
@@ -136,9 +144,9 @@ pub async fn retire_if_unused<D: Disk, B: Backend, F: Future<Output = Result<B, 
         sync(disk, &paths.snap()).await?;
         tracing::info!(path = %path.display(), "removed a database that etcd has not used");
     } else if seems_empty(&source).await {
-        let path = set_database_aside(disk, paths).await?;
-        let hint = "delete it once the member is healthy";
-        tracing::warn!(path = %path.display(), hint, "set aside a database of etcd that seems empty");
+        let path = set_aside(disk, &paths.etcd_store(), &paths.snap().join(UNUSED)).await?;
+        sync(disk, &paths.snap()).await?;
+        tracing::warn!(path = %path.display(), hint = DELETE_HINT, "set aside a database of etcd that seems empty");
     } else {
         return Ok(false);
     }
@@ -158,25 +166,31 @@ async fn verify_store<D: Disk>(disk: &D, backend: &impl Backend, exported: Index
     Ok(())
 }
 
-/// Makes way for the repair of a store that has `fault`. The export is not imported, because it has no checksums, and
-/// may share the store's fault.
+/// Lets the start deal with a store that has `fault` as if there were no export. The export is not imported, because it
+/// has no checksums, and may share that fault. It supersedes an older one.
 pub(in crate::boot) async fn set_export_aside<D: Disk>(
     disk: &D,
     paths: &MemberPaths,
     fault: &Fault,
 ) -> Result<(), Fault> {
-    corruption_marker::write(disk, paths, fault).await;
-    let path = set_database_aside(disk, paths).await?;
-    let hint = "if the member cannot repair its store, stop it, move member/lmdb away, and rename this file to db";
-    tracing::warn!(path = %path.display(), error = %fault, hint, "set aside the export of a corrupt store");
+    // With the saved index, the start could miss the corruption.
+    let _ = disk.remove_file(&paths.key_index()).await;
+    let (database, path) = (paths.etcd_store(), paths.snap().join(KEPT_EXPORT));
+    disk.rename(&database, &path).await.map_err(Fault::disk("rename", &database))?;
+    sync(disk, &paths.snap()).await?;
+    tracing::warn!(error = %fault, "set aside the export of a corrupt store");
+    log_kept_export(disk, paths).await;
     Ok(())
 }
 
-async fn set_database_aside<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<PathBuf, Fault> {
-    let database = paths.etcd_store();
-    let path = set_aside(disk, &database, &database.with_extension("unused")).await?;
-    sync(disk, &paths.snap()).await?;
-    Ok(path)
+/// Reports an export that was set aside. Every start does so, or a crash loop would bury the message.
+pub async fn log_kept_export<D: Disk>(disk: &D, paths: &MemberPaths) {
+    let path = paths.snap().join(KEPT_EXPORT);
+    if exists(disk, &path).await.unwrap_or(false) {
+        let hint = "delete it once the member is healthy. If the store cannot be repaired, stop the member, move \
+                    member/lmdb away, rename this file to db, start the member, and run detcdctl alarm disarm";
+        tracing::warn!(path = %path.display(), hint, "an export of the store exists");
+    }
 }
 
 /// Renames `path` to `name`, or to `name.1` and so on if that is taken. Returns the new path.
@@ -190,33 +204,78 @@ async fn set_aside<D: Disk>(disk: &D, path: &Path, name: &Path) -> Result<PathBu
     Ok(aside)
 }
 
-/// Sets detcd's store aside, if etcd's database can be imported in its place.
-pub(super) async fn choose_etcd_store<D: Disk>(disk: &D, config: &BootConfig) -> Result<(), BootError> {
-    let paths = &config.paths;
-    let was_exported = exists(disk, &marker(paths)).await.map_err(Fault::disk("look for", &marker(paths)))?;
-    // Without an export, a file that is not this member's database was put there manually.
-    let refuse = |error| if was_exported { error } else { BootError::Refused(StartRefusal::TwoStores) };
-    let source = preflight::open_source(disk, paths).await.map_err(refuse)?;
-    preflight::check(disk, config, &source).await.map_err(refuse)?;
-    if !was_exported {
-        // etcd may have replayed a complete WAL. Then its database ends within that WAL.
-        let base = preflight::newest_snapshot(disk, paths).await?;
-        let last = wal::read_within(disk, &paths.wal_dir, base, wal::SCAN_BYTES).await?.last(base).index;
-        if last < source.applied().index {
+/// The store that the import of etcd's database replaces.
+pub(super) struct PreviousStore {
+    was_exported: bool,
+    /// Its applied index, if the WAL continues it. The member can then start without etcd's database.
+    continued_at: Option<Index>,
+}
+
+impl PreviousStore {
+    pub(super) async fn read<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>>(
+        disk: &D,
+        paths: &MemberPaths,
+        open: impl FnOnce(PathBuf) -> F,
+    ) -> Result<Self, Fault> {
+        let was_exported = exists(disk, &marker(paths)).await.map_err(Fault::disk("look for", &marker(paths)))?;
+        let continued_at = async {
+            // Opening would create it.
+            exists(disk, &paths.store().join("data.mdb")).await.ok().filter(|exists| *exists)?;
+            let applied = load_applied(&open(paths.store()).await.ok()?).ok()?;
+            let base = preflight::newest_snapshot(disk, paths).await.ok()?;
+            let log = wal::read_within(disk, &paths.wal_dir, base, wal::SCAN_BYTES).await.ok()?;
+            (log.term_at(base, applied.index) == Some(applied.term)).then_some(applied.index)
+        };
+        Ok(Self { was_exported, continued_at: continued_at.await })
+    }
+
+    /// Opens etcd's database, and checks that it can take the place of this store.
+    pub(super) async fn open_successor<D: Disk>(
+        &self,
+        disk: &D,
+        config: &BootConfig,
+    ) -> Result<Source<D::File>, BootError> {
+        let paths = &config.paths;
+        // Without an export, a file that is not this member's database was put there manually.
+        let refuse = |error| if self.was_exported { self.explain(error) } else { StartRefusal::TwoStores.into() };
+        let source = preflight::open_source(disk, paths).await.map_err(refuse)?;
+        preflight::check(disk, config, &source).await.map_err(refuse)?;
+        let applied = source.applied();
+        // A restored database is in term 1, so it matches the first entries of any WAL. Replaying that WAL on it would
+        // apply the writes a second time.
+        if applied.term == Term(1) && Some(applied.index) < self.continued_at {
             return Err(StartRefusal::TwoStores.into());
         }
+        if !self.was_exported {
+            // etcd may have replayed a complete WAL. Then its database ends within that WAL.
+            let base = preflight::newest_snapshot(disk, paths).await?;
+            let last = wal::read_within(disk, &paths.wal_dir, base, wal::SCAN_BYTES).await?.last(base).index;
+            if last < applied.index {
+                return Err(StartRefusal::TwoStores.into());
+            }
+        }
+        Ok(source)
     }
-    // The saved index belongs to the store that is being replaced.
-    let _ = disk.remove_file(&paths.key_index()).await;
-    let stale = paths.stale_store();
-    if exists(disk, &stale).await.map_err(Fault::disk("look for", &stale))? {
-        // An earlier import left it for the operator to delete.
-        set_aside(disk, &stale, &stale).await?;
+
+    /// The hint for a corrupt database advises a restore, which loses writes that this store and the WAL still have.
+    pub(super) fn explain(&self, error: BootError) -> BootError {
+        let is_invalid = matches!(error, BootError::Fault(Fault::Corrupt { .. } | Fault::Inconsistent { .. }));
+        if !is_invalid || self.continued_at.is_none() {
+            return error;
+        }
+        tracing::error!(%error, "failed to import etcd's database");
+        StartRefusal::TwoStores.into()
     }
-    disk.rename(&paths.store(), &stale).await.map_err(Fault::disk("rename", &paths.store()))?;
-    sync(disk, &paths.member()).await?;
-    tracing::warn!(previous = %stale.display(), "etcd has run on this directory; importing its database");
-    Ok(())
+
+    /// The store is never deleted: etcd's database has no checksums, and may not descend from it.
+    pub(super) async fn set_aside<D: Disk>(self, disk: &D, paths: &MemberPaths) -> Result<(), Fault> {
+        let _ = disk.remove_file(&paths.key_index()).await;
+        let path = set_aside(disk, &paths.store(), &paths.stale_store()).await?;
+        sync(disk, &paths.member()).await?;
+        let previous = path.display();
+        tracing::warn!(%previous, hint = DELETE_HINT, "etcd has run on this directory; importing its database");
+        Ok(())
+    }
 }
 
 /// Removes the leftovers of an export after a successful start. Errors are ignored, because the leftovers are harmless.
@@ -225,9 +284,5 @@ pub(in crate::boot) async fn clean_up<D: Disk>(disk: &D, paths: &MemberPaths) {
         if exists(disk, &path).await.unwrap_or(false) {
             let _ = disk.remove_file(&path).await;
         }
-    }
-    // A store that was never exported is kept: nothing proves that etcd's database descends from it.
-    if exists(disk, &paths.stale_store().join(MARKER)).await.unwrap_or(false) {
-        let _ = disk.remove_dir_all(&paths.stale_store()).await;
     }
 }

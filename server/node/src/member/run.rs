@@ -12,6 +12,7 @@ use detcd_common::log::{Line, Log, Severity};
 use detcd_common::tls;
 use detcd_core::integrity::RepairLimit;
 use detcd_io::boot::execute::BootConfig;
+use detcd_io::boot::rollback::log_kept_export;
 use detcd_io::boot::start_counters::{self, StartCounters};
 use detcd_io::clock::wall_millis;
 use detcd_io::disk::RealDisk;
@@ -149,6 +150,7 @@ pub(super) fn run(config: &Config, shared: &Shared) -> Result<ExitReason<c_int>,
 }
 
 fn run_and_restart(config: &Config, shared: &Shared) -> Result<ExitReason<c_int>, Failure> {
+    futures_executor::block_on(log_kept_export(&RealDisk::default(), &config.data.paths));
     let rollback = RollbackGuard::new(config, &shared.environment.shutdown);
     let mut corruption = None;
     loop {

@@ -2,12 +2,14 @@
 
 use detcd_proto::etcdserverpb as pb;
 use futures_util::StreamExt as _;
+use nix::sys::signal::Signal;
 use pb::watch_request::RequestUnion;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::{SHORT_WAL, commit_to_stable_pages, replace_in_store, store_file, wait_for_commit};
 use crate::cluster::{Cluster, Node};
+use crate::member::Member;
 
 const RESTORED_ONE: &str = "\netcd_store_restored_values_total 1\n";
 
@@ -78,6 +80,33 @@ async fn different_corrupt_values_on_all_members_heal() {
             }
             assert_healed_in_place(node).await;
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn different_corrupt_values_heal_beside_exports() {
+    let mut cluster = start(3, &[]).await;
+    let mut members = Vec::new();
+    for node in &mut cluster.nodes {
+        node.kill();
+        let mut command = node.test_dir.command();
+        command.env("DETCD_EXPORT_ON_STOP", "true");
+        members.push(Member::run(command));
+    }
+    for (node, member) in cluster.nodes.iter().zip(&mut members) {
+        node.test_dir.wait_until_serving(member).await;
+    }
+    for (number, (node, member)) in cluster.nodes.iter().zip(&mut members).enumerate() {
+        member.signal(Signal::SIGTERM);
+        member.wait();
+        damage(node, number);
+    }
+    cluster.nodes.iter_mut().for_each(Node::spawn);
+    for node in &mut cluster.nodes {
+        node.wait_until_serving().await;
+        node.test_dir.wait_for_metric(RESTORED_ONE).await;
+        assert_healed_in_place(node).await;
+        assert!(node.test_dir.data_dir().join("member/snap/db.exported").exists());
     }
 }
 

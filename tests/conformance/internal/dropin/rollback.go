@@ -79,7 +79,7 @@ func rollback(ctx context.Context, env testEnv) error {
 		detcd, s.expectFile("snap/README", true), s.stop,
 		// An export that etcd has not used is retired without an import.
 		detcd, s.expectFile("snap/db", false), s.expectFile("snap/db.imported", false), s.stop,
-		etcd, s.stop, detcd, s.expectFile("lmdb.stale", false), s.stop,
+		etcd, s.stop, detcd, s.expectFile("lmdb.stale", true), s.stop,
 		etcd, s.kill, detcd, s.kill,
 		// After a crash there is no export, and etcd's failed start leaves the directory usable.
 		s.etcdFails, detcd, s.kill, s.etcdFails, export, export, etcd, s.stop, detcd,
