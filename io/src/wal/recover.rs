@@ -302,6 +302,10 @@ impl<D: Disk> Wal<D> {
         let (offset, crc) = (decoder.offset(), decoder.crc());
         let newest = replay.newest_snapshot();
         let (recovered, last) = replay.finish(&options.dir)?;
+        // An empty segment is misnamed if a replay starts in it. With a header, it would hide the snapshot record.
+        if offset <= CRC_FRAME_BYTES && selected.len() == 1 {
+            return Err(WalError::SnapshotNotFound { dir: options.dir, index: start.index.0 });
+        }
 
         let end = AppendPosition { offset, crc, pending: Vec::new(), needs_sync: false };
         let mut wal = Self::new(disk, options, recovered.metadata, segments, end);
