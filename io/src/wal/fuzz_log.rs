@@ -1,8 +1,10 @@
 //! Builds WALs with valid checksums from fuzzer input. Mutating raw bytes would almost always just fail the checksum.
 //!
 //! Each input item is an opcode byte, two argument bytes and a payload. Entries are consecutive. As in a real WAL, a
-//! snapshot record refers either to a committed entry that is never overwritten or to an index past the end. Everything
-//! else is unconstrained.
+//! snapshot record refers either to a committed entry that is never overwritten or to an index past the end. Only a
+//! membership change overwrites an entry of its own term, as in a forced new cluster. Everything else is unconstrained.
+
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use detcd_core::ids::{Index, MemberId, Term, Ticket};
@@ -20,6 +22,8 @@ pub(crate) struct WalBuilder {
     /// The position of the newest snapshot record. `terms` holds the terms of the entries after it.
     snapshot: LogPosition,
     terms: Vec<Term>,
+    /// The position of every entry, including overwritten ones.
+    written: BTreeSet<LogPosition>,
     /// The members that an item's argument selects from.
     members: [Member; 4],
 }
@@ -32,7 +36,7 @@ impl WalBuilder {
         record::encode_crc(&mut bytes, crc);
         entry::put_metadata(&mut bytes, &mut crc, Metadata { member: members[0].id, cluster });
         entry::put_snapshot(&mut bytes, &mut crc, &SnapshotRecord { position: LogPosition::ZERO, conf_state: None });
-        Self { bytes, crc, snapshot: LogPosition::ZERO, terms: Vec::new(), members }
+        Self { bytes, crc, snapshot: LogPosition::ZERO, terms: Vec::new(), written: BTreeSet::new(), members }
     }
 
     /// Builds a WAL with placeholder members from items that each have a one-byte length prefix.
@@ -81,7 +85,10 @@ impl WalBuilder {
     fn append_entry(&mut self, term_selector: u8, kind: EntryKind, payload: Bytes) {
         let last = self.last();
         let index = last.index.next();
-        let term = Term(last.term.0.max(1) + u64::from(term_selector % 8 == 7));
+        let mut term = Term(last.term.0.max(1) + u64::from(term_selector % 8 == 7));
+        while !self.written.insert(LogPosition::new(index, term)) && kind == EntryKind::Normal {
+            term = Term(term.0 + 1);
+        }
         self.terms.push(term);
         entry::put_entry(&mut self.bytes, &mut self.crc, &Entry { term, index, kind, payload });
     }
