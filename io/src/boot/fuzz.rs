@@ -3,7 +3,8 @@
 //!
 //! Invariants checked for every input:
 //! - Startup ends in a running member, a refusal or a typed error, never in a panic.
-//! - A refused start leaves the tree unchanged, except for the directory and lock file that locking creates.
+//! - A refused start leaves the tree unchanged, except for the directory and lock file that locking creates. The
+//!   exception is a refusal for the membership of a store, which must be recovered first.
 //! - No existing file is lost; at least a copy of it remains.
 //! - A store starts only after its import has finished.
 //! - A joining member is the one that the cluster knows by its URLs, and it has never served clients.
@@ -91,7 +92,7 @@ pub fn start(input: &[u8]) -> Outcome {
     let mut first = match world.boot() {
         Ok(booted) => recovered_state(&booted),
         Err(BootError::Refused(refusal)) => {
-            world.check_untouched(&before);
+            world.check_refused(&refusal, &before);
             return Outcome::Refused(refusal.to_string());
         }
         Err(error) => {
@@ -198,6 +199,14 @@ impl World {
         let urls: BTreeSet<&str> = urls[name].iter().map(Url::as_str).collect();
         assert_eq!(local.peer_urls.iter().map(String::as_str).collect::<BTreeSet<_>>(), urls, "wrong peer URLs");
         assert!(local.client_urls.is_empty(), "an already bootstrapped member joined again");
+    }
+
+    fn check_refused(&self, refusal: &StartRefusal, before: &Tree) {
+        match refusal {
+            StartRefusal::TooManyLearners => self.check_no_file_lost(before),
+            StartRefusal::Removed if before.contains_key(&self.config.paths.store()) => self.check_no_file_lost(before),
+            _ => self.check_untouched(before),
+        }
     }
 
     /// Checks that a refused start only created the directory and lock file. It may remove the write probe file, as
