@@ -108,6 +108,32 @@ fn wal_is_not_replayed_on_a_restored_database() {
         member.run(&format!("{export}; cp r/member/snap/db d/member/snap/db"));
         assert_starts_only_without_the_database(&mut member);
     }
+    member.run(&format!("{EXPORT}; cp r/member/snap/db d/member/snap/db; rm d/member/lmdb/data.mdb"));
+    assert_starts_only_without_the_database(&mut member);
+}
+
+#[test]
+fn store_of_another_wal_is_not_advised_in_place_of_a_corrupt_database() {
+    let mut member = Member::new();
+    member.run("detcdctl put k old");
+    member.stop();
+    // This WAL has other entries at the same indexes and terms. Like etcd's, it has no watermark.
+    member.start("--data-dir other");
+    member.run("detcdctl put k new; detcdctl put k newer");
+    member.stop();
+    member
+        .run(&format!("{EXPORT}; rm -r d/member/wal other/member/wal/watermark.tmp; cp -a other/member/wal d/member"));
+    member.run("truncate -s 9000 d/member/snap/db");
+    let log = member.try_start("--data-dir d");
+    assert!(log.contains("snap/db is corrupt at byte") && !log.contains("move it away"), "{log}");
+}
+
+#[test]
+fn import_does_not_ignore_a_wal_that_is_marked_corrupt() {
+    let mut member = exported();
+    member.run(&format!("{AS_IF_ETCD_RAN}; touch d/member/wal-corrupt"));
+    let log = member.try_start("--data-dir d");
+    assert!(log.contains("wal-corrupt") && !log.contains("ready to serve"), "{log}");
 }
 
 #[test]

@@ -91,7 +91,8 @@ pub struct Booted<D: Disk, B> {
 /// Why a member did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum BootError {
-    /// The plan rejected the start. Nothing was written except by [`lock_data_dir`].
+    /// The start was rejected. Nothing was written except by [`lock_data_dir`], unless the recovered store's membership
+    /// is the cause.
     #[error(transparent)]
     Refused(#[from] StartRefusal),
     /// A local I/O error, or corrupt files.
@@ -158,7 +159,7 @@ impl BootError {
 /// sequence.
 ///
 /// # Errors
-/// Returns a [`BootError`]. A refused start leaves the directory unchanged.
+/// Returns a [`BootError`].
 pub async fn boot<D, B, F, O>(disk: &D, boot_config: &BootConfig, open: O) -> Result<Booted<D, B>, BootError>
 where
     D: Disk,
@@ -303,6 +304,7 @@ async fn prepare_files<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>
         Plan::Create(create) => drop(bootstrap_wal(disk, wal_options.clone(), create).await?),
         Plan::Import(import_kind) => {
             import(disk, boot_config, *import_kind, open).await?;
+            marker::check_wal(disk, &boot_config.paths).await?;
             marker::check_requested(disk, &boot_config.paths).await?;
         }
         Plan::Restart(_) if on_corruption == OnCorruption::Fail => marker::check(disk, &boot_config.paths).await?,

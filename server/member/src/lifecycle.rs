@@ -169,7 +169,7 @@ pub async fn export_for_etcd(disk: &impl Disk, backend: &impl Backend, data: &Da
 }
 
 pub fn log_export_failure(error: &impl std::fmt::Display) {
-    let hint = "before you start etcd, remove the cause and run detcdutl export --in-place, or export to another volume with --output-dir";
+    let hint = "before you start etcd, remove the cause and run detcdutl export --in-place, or export to another volume with --output-dir. To free disk space, delete member/lmdb.stale* and member/snap/db*.imported";
     tracing::error!(%error, hint, "failed to export the store for etcd");
 }
 

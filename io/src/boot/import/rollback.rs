@@ -116,7 +116,11 @@ async fn is_export<D: Disk>(disk: &D, paths: &MemberPaths, source: &Source<D::Fi
 
 /// bbolt's data pages have no checksums, so a damaged database can seem empty too.
 async fn seems_empty<F: File>(source: &Source<F>) -> bool {
-    source.applied().index == Index::ZERO && matches!(source.rows(Bucket::Key).next().await, Ok(None))
+    source.applied().index == Index::ZERO && !has_keys(source).await
+}
+
+async fn has_keys<F: File>(source: &Source<F>) -> bool {
+    !matches!(source.rows(Bucket::Key).next().await, Ok(None))
 }
 
 /// Removes `member/snap/db` or sets it aside if it [`is_unused`], and returns whether it did. The caller holds the
@@ -224,6 +228,8 @@ impl PreviousStore {
             let applied = load_applied(&open(paths.store()).await.ok()?).ok()?;
             let base = preflight::newest_snapshot(disk, paths).await.ok()?;
             let log = wal::read_within(disk, &paths.wal_dir, base, wal::SCAN_BYTES).await.ok()?;
+            // A restored WAL can reach the same index and term, but detcd has not run on it.
+            wal::Watermark::read(disk, &paths.wal_dir).await.ok()?.filter(|it| it.metadata == log.metadata)?;
             (log.term_at(base, applied.index) == Some(applied.term)).then_some(applied.index)
         };
         Ok(Self { was_exported, continued_at: continued_at.await })
@@ -241,14 +247,15 @@ impl PreviousStore {
         let source = preflight::open_source(disk, paths).await.map_err(refuse)?;
         preflight::check(disk, config, &source).await.map_err(refuse)?;
         let applied = source.applied();
-        // A restored database is in term 1, so it matches the first entries of any WAL. Replaying that WAL on it would
-        // apply the writes a second time.
-        if applied.term == Term(1) && Some(applied.index) < self.continued_at {
+        let base = preflight::newest_snapshot(disk, paths).await?;
+        // Only a restored database has keys in term 1. It matches the first entries of any WAL, whose writes a replay
+        // would then apply twice. Its own WAL starts with a snapshot record.
+        let is_restored = applied.term == Term(1) && has_keys(&source).await;
+        if is_restored && (base.index == Index::ZERO || Some(applied.index) < self.continued_at) {
             return Err(StartRefusal::TwoStores.into());
         }
         if !self.was_exported {
             // etcd may have replayed a complete WAL. Then its database ends within that WAL.
-            let base = preflight::newest_snapshot(disk, paths).await?;
             let last = wal::read_within(disk, &paths.wal_dir, base, wal::SCAN_BYTES).await?.last(base).index;
             if last < applied.index {
                 return Err(StartRefusal::TwoStores.into());
