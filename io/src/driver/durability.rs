@@ -41,6 +41,10 @@ pub(super) const FINAL_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// snapshot after this many bytes for each entry of `--snapshot-count`, but no more often than once per WAL segment.
 const SNAPSHOT_BYTES_PER_ENTRY: u64 = 8 << 10;
 
+/// A due snapshot waits for the store's next commit, but for no more than this many entries. Failed transactions write
+/// no rows, so they cause no commit, and would otherwise grow the WAL without limit.
+const SNAPSHOT_DELAY_MAX: u64 = 1_000;
+
 /// How much is applied between two log snapshots.
 #[derive(Clone, Copy, Debug)]
 pub struct SnapshotInterval {
@@ -428,7 +432,9 @@ impl<B: Backend> Durability<B> {
     fn seal_if_due(&mut self, raft: &Raft, now: Instant) -> Result<(), Fault> {
         let (operations, committing) = self.store.batch_status();
         let pending = self.store.applied();
-        let is_forced = self.snapshots.force_at.is_some_and(|from| self.sealed < from && from <= pending.index);
+        let is_forced = self.snapshots.force_at.is_some_and(|from| self.sealed < from && from <= pending.index)
+            || self.sealed < pending.index
+                && self.entries_beyond_snapshot_count(pending.index) >= Some(SNAPSHOT_DELAY_MAX);
         let due = match self.batching {
             Batching::Install(position) if !committing => {
                 self.batching = Batching::Installing;
@@ -446,7 +452,8 @@ impl<B: Backend> Durability<B> {
         let should_commit = operations >= self.settings.batch_operations
             || due <= now
             || !self.flushes.open.is_empty()
-            || self.reaches_snapshot_count(pending.index)
+            // Committing at the first such entry puts the snapshot where etcd's is.
+            || self.entries_beyond_snapshot_count(pending.index) == Some(0)
             || !self.can_apply();
         if committing {
             self.batching = Batching::Due(due.max(now + self.settings.batch_interval));
@@ -467,10 +474,10 @@ impl<B: Backend> Durability<B> {
         Ok(())
     }
 
-    /// Whether `index` is the first one beyond `--snapshot-count`. Committing there puts the snapshot where etcd's is.
-    fn reaches_snapshot_count(&self, index: Index) -> bool {
-        let LogSnapshotState::Idle(last) = self.snapshots.state else { return false };
-        last < index && index.distance_from(last) - 1 == self.settings.snapshot_interval.entries
+    /// The distance of `index` from the first entry beyond `--snapshot-count`. `None` if no snapshot is due there.
+    fn entries_beyond_snapshot_count(&self, index: Index) -> Option<u64> {
+        let LogSnapshotState::Idle(last) = self.snapshots.state else { return None };
+        index.0.checked_sub(last.0)?.checked_sub(1)?.checked_sub(self.settings.snapshot_interval.entries)
     }
 
     /// Starts a log snapshot if enough entries were applied since the last one. The store must be durable at `applied`.
