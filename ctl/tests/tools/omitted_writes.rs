@@ -337,3 +337,37 @@ fn ranking_advises_neither_a_rebuild_nor_a_salvage_of_etcds_database() {
         assert!(ranking.ends_with("restore a recent backup with --from-data-dir v3\n"), "{ranking}");
     }
 }
+
+#[test]
+fn wal_of_a_restored_cluster_does_not_continue_the_backup_that_it_came_from() {
+    let mut member = Member::new();
+    member.run("for i in 1 2 3; do detcdctl put k old$i; done; detcdctl snapshot save before");
+    member.run("detcdutl snapshot restore before --data-dir restored");
+    member.start("--data-dir restored");
+    member.run("detcdctl snapshot save unchanged; for i in 1 2 3 4 5; do detcdctl put k new$i; done");
+    // The compaction removes the newest put.
+    member.run("detcdctl put gone 1; detcdctl del gone; detcdctl compact --physical 11; detcdctl snapshot save later");
+    member.run("printf '\\nput k txn\\n\\n\\n' | detcdctl txn; detcdctl snapshot save txn; detcdctl put k last");
+    member.stop();
+    assert_refused(&member, "before --from-data-dir restored", "lacks the backup's newest put");
+    for backup in ["unchanged", "later", "txn", "restored/member/snap/db.imported --skip-hash-check"] {
+        let (messages, value) = restore(&mut member, &format!("{backup} --from-data-dir restored"));
+        assert!(value == "last" && messages.contains("at revision 13"), "{backup}: {messages}");
+    }
+}
+
+#[test]
+fn failed_transactions_since_the_last_put_do_not_make_a_wal_unrelated() {
+    let mut member = Member::stopped();
+    member.start("--data-dir d --snapshot-count 3");
+    member.run("detcdctl put k old");
+    let fail = r#"printf 'value("k") = "other"\n\nput k never\n\n\n' | detcdctl txn"#;
+    eventually(|| {
+        // The lease causes a commit, and so a snapshot record after the put.
+        assert!(member.run(&format!("{fail}; detcdctl lease grant 600")).starts_with("FAILURE"));
+        2 < member.read("log").matches("saved snapshot").count()
+    });
+    member.run(&format!("{fail}; detcdctl snapshot save b; detcdctl put k last"));
+    member.stop();
+    assert_eq!(restore(&mut member, "b --from-data-dir d").1, "last");
+}

@@ -11,6 +11,7 @@ use detcd_io::store::lmdb::Lmdb;
 use detcd_io::wal;
 use detcd_io::workers::replay::replay;
 
+use super::lineage;
 use crate::offline::continuation::{Continuation, Defect, NOT_CONTINUED};
 use crate::offline::source::Source;
 use crate::offline::{ToolError, block_on, lmdb_copy, load_store, refused};
@@ -50,6 +51,10 @@ impl WalReplay {
         let mut continuation = read_wal_after(store, &self.wal_dir, cluster)?;
         if matches!(continuation.defect, Some(Defect::BehindStore)) && !self.is_own {
             return Err(refused(&self.wal_dir, NOT_CONTINUED.to_owned()));
+        }
+        if !self.is_own && lineage::is_unrelated(store, &self.wal_dir)? {
+            let cause = "the WAL lacks the backup's newest put, as if its cluster was restored or bootstrapped since";
+            self.omit(cause, "use a later backup, or member/snap/db.imported of the restored member")?;
         }
         let revision = target.unwrap_or(i64::MAX);
         while store.current() < revision {

@@ -12,6 +12,7 @@
 
 pub(super) mod arguments;
 pub(super) mod forward;
+mod lineage;
 mod omissions;
 mod rewrite;
 

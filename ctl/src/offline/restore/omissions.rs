@@ -53,7 +53,7 @@ impl WalReplay {
         }
     }
 
-    fn omit(&self, cause: &str, remedy: &str) -> Result<(), ToolError> {
+    pub(super) fn omit(&self, cause: &str, remedy: &str) -> Result<(), ToolError> {
         if !self.accepts_loss {
             let cause = format!("{cause}. Writes may be lost: {remedy}, or add --accept-data-loss");
             return Err(refused(&self.wal_dir, cause));
