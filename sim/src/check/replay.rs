@@ -128,6 +128,14 @@ pub fn applied_index(machine: &Machine) -> u64 {
     meta_u64(machine.lock().tables(), buckets::APPLIED_INDEX)
 }
 
+/// The index of a machine's newest log snapshot, or zero.
+#[must_use]
+pub fn snapshot_index(machine: &Machine) -> u64 {
+    let files = machine.lock().image.files_in(&Path::new(DATA_DIR).join("member/snap"), |_| true);
+    let snapshots = files.into_values().filter_map(|bytes| snap::decode(bytes).ok());
+    snapshots.map(|snapshot| snapshot.position.index.0).max().unwrap_or(0)
+}
+
 /// All entries that the WAL of a single-member cluster ever held.
 ///
 /// # Errors

@@ -176,7 +176,7 @@ pub(super) async fn start(
     Ok((cluster, context, leader))
 }
 
-fn isolate(cluster: &Cluster, slot: usize) {
+pub(super) fn isolate(cluster: &Cluster, slot: usize) {
     cluster.net.partition(&links_where(cluster.net.slot_count(), |from, to| from == slot || to == slot));
 }
 

@@ -29,6 +29,7 @@ pub mod corrupt_values;
 pub mod departure;
 pub(crate) mod leader_mover;
 pub mod liveness;
+pub mod lost_commit;
 pub mod lost_wal;
 pub mod members;
 pub(crate) mod operator;

@@ -1,14 +1,12 @@
 //! Corrupts the stores of a minority of members throughout the fault phase, during whatever else they are doing.
 
-use std::path::Path;
 use std::time::Duration;
 
-use detcd_io::snap;
 use madsim::time::Instant;
 
-use crate::check::replay::applied_index;
+use crate::check::replay::{applied_index, snapshot_index};
+use crate::machine::Machine;
 use crate::machine::store_corruption::StoreCorrupter;
-use crate::machine::{DATA_DIR, Machine};
 use crate::random::{chance, rng_for};
 use crate::scenario::options::Options;
 
@@ -57,8 +55,6 @@ pub(super) fn is_needed_for_repair(machines: &[Machine], slot: usize) -> bool {
 
 /// Whether a machine other than `lost` has a store from which the WAL of `slot` can continue.
 fn has_other_copy(machines: &[Machine], slot: usize, lost: Option<usize>) -> bool {
-    let files = machines[slot].lock().image.files_in(&Path::new(DATA_DIR).join("member/snap"), |_| true);
-    let snapshots = files.into_values().filter_map(|bytes| snap::decode(bytes).ok());
-    let base = snapshots.map(|snapshot| snapshot.position.index.0).max().unwrap_or(0);
+    let base = snapshot_index(&machines[slot]);
     (0..machines.len()).any(|other| other != slot && Some(other) != lost && base <= applied_index(&machines[other]))
 }

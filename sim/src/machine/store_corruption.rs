@@ -119,6 +119,14 @@ impl Machine {
         state.stores.was_corrupted = true;
     }
 
+    /// Flips a bit in the store's summary, so that only a copy of another store repairs it.
+    pub fn corrupt_summary(&self, rng: &mut Entropy) {
+        let state = &mut *self.lock();
+        let inode = store_inode(state).expect("the member has a store");
+        flip_bit(&mut state.stores.checked.get_mut(&inode).expect("the store has rows").summary, rng);
+        state.stores.was_corrupted = true;
+    }
+
     /// Whether reading the whole store would return exactly what was written.
     #[must_use]
     pub fn is_store_intact(&self) -> bool {

@@ -200,13 +200,6 @@ fn halted_leader_does_not_wait_for_a_dead_transferee() {
     replay("132870949013733", "calm=2,cuts,weather,power-cuts,rot,trouble=12", &events);
 }
 
-/// One of two voters is corrupt, and the other has not learned that the last entries are committed.
-#[test]
-fn repair_does_not_wait_for_a_commit_that_needs_the_corrupt_member() {
-    let events = ["m2 news: Removed", "m1 news: Faulted", "m0 news: Restarting", "member 0 leads", "m0 news: Ready"];
-    replay("135909174594927", "cuts", &events);
-}
-
 /// A blackout loses the commit index of a removal, so the best candidate still needs three votes of four. The removed
 /// member is gone and another has a corrupt WAL. Nothing can be repaired until its bytes are restored.
 #[test]

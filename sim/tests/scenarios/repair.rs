@@ -3,7 +3,7 @@
 use detcd_sim::cluster::lost_wal::{
     damage_each_member, lose_acknowledged_writes, lose_quorum_after_barrier, lose_vote,
 };
-use detcd_sim::cluster::{corrupt_values, read_errors};
+use detcd_sim::cluster::{corrupt_values, lost_commit, read_errors};
 use detcd_sim::machine::{Crash, CrashPoint};
 
 #[test]
@@ -57,4 +57,11 @@ fn random_wal_damage_loses_no_write() {
 #[test]
 fn wal_repair_needs_no_quorum_after_its_barrier() {
     assert_eq!(lose_quorum_after_barrier(), Ok(()));
+}
+
+#[test]
+fn repair_does_not_wait_for_a_commit_that_needs_the_corrupt_member() {
+    for seed in 1..=20 {
+        assert_eq!(lost_commit::run_scenario(seed), Ok(()), "seed {seed}");
+    }
 }
