@@ -42,3 +42,4 @@ pub mod recovery;
 pub mod renewals;
 mod store_faults;
 pub mod sweep;
+pub mod write_free;
