@@ -178,6 +178,17 @@ impl Source {
 
     /// Visits the rows of a bucket in key order. A missing bucket has no rows.
     pub(super) fn scan(&self, table: impl AsRef<[u8]>, on_row: &mut OnRow<'_>) -> Result<(), Fault> {
+        self.scan_from(table, None, on_row)
+    }
+
+    /// Like [`Self::scan`], but skips the rows before `start`. In a detcd store, those may be corrupt.
+    pub(super) fn scan_from(
+        &self,
+        table: impl AsRef<[u8]>,
+        start: Option<&[u8]>,
+        on_row: &mut OnRow<'_>,
+    ) -> Result<(), Fault> {
+        let on_row = &mut |key: &[u8], value: &[u8]| if start <= Some(key) { on_row(key, value) } else { Ok(()) };
         match &self.format {
             Format::Bbolt(reader) => {
                 let Some(table) =
@@ -198,7 +209,7 @@ impl Source {
                 let Some(bucket) = bucket_by_name(table.as_ref()) else { return Ok(()) };
                 let mut result = Ok(());
                 store.scan(
-                    ScanRange { bucket, start: Bound::Unbounded, end: Bound::Unbounded },
+                    ScanRange { bucket, start: start.map_or(Bound::Unbounded, Bound::Included), end: Bound::Unbounded },
                     &mut |key, value| {
                         result = on_row(key, value);
                         if result.is_ok() { Visit::Continue } else { Visit::Stop }

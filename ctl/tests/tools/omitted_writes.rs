@@ -8,6 +8,8 @@ use detcd_io::wal::{EMPTY_WRITE, Options, Wal};
 
 use crate::member::{Member, eventually};
 
+const FAILED_TXN: &str = r#"printf 'value("k") = "other"\n\nput k never\n\n\n' | detcdctl txn"#;
+
 /// Starts a member with `flags`, puts `value` this many times, and stops the member.
 fn write(member: &mut Member, flags: &str, value: &str, count: usize) {
     member.start(flags);
@@ -150,7 +152,8 @@ fn wal_of_a_running_member_is_replayed_without_a_warning() {
     let member = Member::new();
     member.run("detcdctl snapshot save b; detcdctl put k value");
     let messages = member.run("detcdutl snapshot restore b --from-data-dir d --data-dir r 2>&1");
-    assert!(messages.starts_with("added member") && messages.contains("at revision 2 "), "{messages}");
+    assert!(messages.starts_with("Note: no store confirms") && messages.contains("at revision 2 "), "{messages}");
+    assert!(!messages.contains("Warning") && !messages.contains("Waiting"), "{messages}");
 }
 
 /// Appends what a leader writes when it is deposed: a put that is never committed, a snapshot from its successor that
@@ -349,7 +352,8 @@ fn wal_of_a_restored_cluster_does_not_continue_the_backup_that_it_came_from() {
     member.run("detcdctl put gone 1; detcdctl del gone; detcdctl compact --physical 11; detcdctl snapshot save later");
     member.run("printf '\\nput k txn\\n\\n\\n' | detcdctl txn; detcdctl snapshot save txn; detcdctl put k last");
     member.stop();
-    assert_refused(&member, "before --from-data-dir restored", "lacks the backup's newest put");
+    assert_refused(&member, "before --from-data-dir restored", "differs from that member's store");
+    assert_refused(&member, "before --from-wal-dir restored/member/wal", "lacks the backup's newest put");
     for backup in ["unchanged", "later", "txn", "restored/member/snap/db.imported --skip-hash-check"] {
         let (messages, value) = restore(&mut member, &format!("{backup} --from-data-dir restored"));
         assert!(value == "last" && messages.contains("at revision 13"), "{backup}: {messages}");
@@ -361,13 +365,74 @@ fn failed_transactions_since_the_last_put_do_not_make_a_wal_unrelated() {
     let mut member = Member::stopped();
     member.start("--data-dir d --snapshot-count 3");
     member.run("detcdctl put k old");
-    let fail = r#"printf 'value("k") = "other"\n\nput k never\n\n\n' | detcdctl txn"#;
     eventually(|| {
-        // The lease causes a commit, and so a snapshot record after the put.
-        assert!(member.run(&format!("{fail}; detcdctl lease grant 600")).starts_with("FAILURE"));
+        assert!(member.run(FAILED_TXN).starts_with("FAILURE"));
         2 < member.read("log").matches("saved snapshot").count()
     });
-    member.run(&format!("{fail}; detcdctl snapshot save b; detcdctl put k last"));
+    member.run(&format!("{FAILED_TXN}; detcdctl snapshot save b; detcdctl put k last"));
     member.stop();
-    assert_eq!(restore(&mut member, "b --from-data-dir d").1, "last");
+    assert_eq!(restore(&mut member, "b --from-wal-dir d/member/wal").1, "last");
+}
+
+/// Runs `before`, saves the backup `b`, restores it as the directory `d`, and runs `after` there.
+fn restored_since(before: &str, after: &str) -> Member {
+    let mut member = Member::new();
+    member.run(&format!("for i in 1 2 3; do detcdctl put old$i v; done; {before}; detcdctl snapshot save b"));
+    member.stop();
+    member.run("rm -rf d; detcdutl snapshot restore b --data-dir d");
+    member.start("--data-dir d");
+    member.run(after);
+    member.stop();
+    member
+}
+
+#[test]
+fn store_exposes_a_restored_cluster_whose_wal_looks_related() {
+    let puts = "for i in $(seq 8); do detcdctl put k $i; done";
+    let heartbeat = "detcdctl put health ok";
+    for (before, after) in [
+        (heartbeat, format!("{heartbeat}; {puts}")),
+        (heartbeat, format!("for i in $(seq 8); do {heartbeat}; done")),
+        ("detcdctl del old1; detcdctl compact --physical 5", puts.to_owned()),
+        ("true", format!("detcdctl del old1; for i in 1 2 3 4; do detcdctl del absent; done; {puts}")),
+        ("true", "for i in $(seq 8); do detcdctl role add r$i; done".to_owned()),
+    ] {
+        let member = restored_since(before, &after);
+        assert_refused(&member, "b --from-data-dir d", "differs from that member's store");
+    }
+}
+
+#[test]
+fn restored_cluster_is_exposed_before_the_target_revision_and_by_a_partly_corrupt_store() {
+    let heartbeat = "detcdctl put health ok";
+    let member = restored_since(heartbeat, &format!("{heartbeat}; for i in $(seq 8); do detcdctl put k value$i; done"));
+    assert_refused(&member, "b --from-data-dir d --to-revision 6", "differs from that member's store");
+    member.run("LC_ALL=C sed -i 's/old1/OLD1/g; s/value8/VALUE8/g' d/member/lmdb/data.mdb");
+    assert_refused(&member, "b --from-data-dir d", "differs from that member's store");
+}
+
+#[test]
+fn store_that_is_behind_the_backup_exposes_a_restored_cluster() {
+    let heartbeat = "detcdctl put health ok";
+    let member = restored_since(heartbeat, &format!("for i in $(seq 8); do {heartbeat}; done"));
+    // This is the state before the store's first commit.
+    member.run("rm -r d/member/lmdb; mv d/member/snap/db.imported d/member/snap/db");
+    assert_refused(&member, "b --from-data-dir d", "differs from that member's store");
+}
+
+#[test]
+fn replay_that_no_store_confirms_says_so() {
+    let heartbeat = "detcdctl put health ok";
+    let mut member = restored_since(heartbeat, &format!("for i in $(seq 8); do {heartbeat}; done"));
+    member.run("rm -r d/member/lmdb");
+    let (messages, _) = restore(&mut member, "b --from-data-dir d");
+    assert!(messages.contains("no store confirms the replay of d/member/wal"), "{messages}");
+}
+
+#[test]
+fn store_confirms_a_wal_that_has_only_failed_puts_before_the_backup() {
+    let mut member =
+        restored_since("true", &format!("{FAILED_TXN}; detcdctl snapshot save later; detcdctl put k last"));
+    let (messages, value) = restore(&mut member, "later --from-data-dir d");
+    assert!(value == "last" && !messages.contains("Warning"), "{messages}");
 }

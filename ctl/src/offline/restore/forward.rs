@@ -11,7 +11,7 @@ use detcd_io::store::lmdb::Lmdb;
 use detcd_io::wal;
 use detcd_io::workers::replay::replay;
 
-use super::lineage;
+use super::lineage::Origin;
 use crate::offline::continuation::{Continuation, Defect, NOT_CONTINUED};
 use crate::offline::source::Source;
 use crate::offline::{ToolError, block_on, lmdb_copy, load_store, refused};
@@ -40,22 +40,19 @@ impl WalReplay {
     ) -> Result<Source, ToolError> {
         let store = load_store(lmdb_copy::copy(backup, scratch)?)?;
         if target.is_none_or(|revision| store.current() < revision) {
-            self.replay_onto(&store, target)?;
+            self.replay_onto(&store, target, scratch)?;
         }
         Ok(Source::from_store(&backup.path, store.backend().clone()))
     }
 
-    fn replay_onto(&self, store: &Store<Lmdb>, target: Option<i64>) -> Result<(), ToolError> {
+    fn replay_onto(&self, store: &Store<Lmdb>, target: Option<i64>, scratch: &Path) -> Result<(), ToolError> {
         let own_owner = self.displaced_wal_dir.as_ref().map(|dir| block_on(wal::read_owner(&RealDisk::default(), dir)));
         let cluster = own_owner.and_then(|owner| Some(owner.ok()??.cluster));
         let mut continuation = read_wal_after(store, &self.wal_dir, cluster)?;
         if matches!(continuation.defect, Some(Defect::BehindStore)) && !self.is_own {
             return Err(refused(&self.wal_dir, NOT_CONTINUED.to_owned()));
         }
-        if !self.is_own && lineage::is_unrelated(store, &self.wal_dir)? {
-            let cause = "the WAL lacks the backup's newest put, as if its cluster was restored or bootstrapped since";
-            self.omit(cause, "use a later backup, or member/snap/db.imported of the restored member")?;
-        }
+        let origin = (!self.is_own).then(|| Origin::of(store)).transpose()?;
         let revision = target.unwrap_or(i64::MAX);
         while store.current() < revision {
             let entries = continuation.batch_after(store.applied().index)?;
@@ -63,6 +60,9 @@ impl WalReplay {
                 break;
             }
             block_on(replay(store, entries, revision))?;
+        }
+        if let Some(origin) = origin {
+            self.check_lineage(&origin, store, scratch)?;
         }
         if let Some(defect) = continuation.defect.as_ref().filter(|_| Some(store.current()) < target) {
             let cause = format!("the replay ends at revision {}, before {revision}: {defect}", store.current());

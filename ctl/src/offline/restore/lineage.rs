@@ -1,7 +1,7 @@
-//! Checks that a WAL has the history of a store.
+//! Checks that a WAL has the history of a backup.
 //!
 //! A restored cluster can have the same IDs, and starts its log again. It may therefore reach a backup's index and term
-//! with other entries, which a replay would skip.
+//! with other entries, which a replay would skip. The store beside the WAL shows that. A WAL alone can only suggest it.
 
 use std::ops::Bound;
 use std::path::Path;
@@ -13,23 +13,154 @@ use detcd_core::mvcc::KeyValue;
 use detcd_core::raft::{Entry, EntryKind};
 use detcd_io::codec::entry::decode;
 use detcd_io::disk::RealDisk;
+use detcd_io::fault::Fault;
 use detcd_io::store::Store;
 use detcd_io::store::backend::{Backend as _, ScanRange, Visit};
 use detcd_io::store::buckets::{self, Bucket, RevisionKey, RowKind};
 use detcd_io::store::lmdb::Lmdb;
 use detcd_io::wal::{self, EntryReader, Recovered, Scanned, WalError};
+use detcd_io::workers::replay::replay;
 
-use crate::offline::{ToolError, block_on};
+use super::forward::{WalReplay, read_wal_after};
+use crate::offline::source::{NO_WAIT, Source};
+use crate::offline::{ToolError, block_on, lmdb_copy, load_store};
+use crate::text::eprint_line;
 
 /// How far back the newest put is searched for.
 const REVISIONS_MAX: i64 = 10_000;
 
-/// Whether the WAL has puts up to the store's position, but not the store's newest one. In a single history, all of
-/// those puts must then have failed.
-pub(super) fn is_unrelated(store: &Store<Lmdb>, wal_dir: &Path) -> Result<bool, ToolError> {
-    let Some(newest) = newest_put(store)? else { return Ok(false) };
-    // The replay reports the damage that concerns it.
-    Ok(block_on(has_only_other_puts(wal_dir, store.applied().index, &newest)).unwrap_or(false))
+const REMEDY: &str = "use a later backup, or member/snap/db.imported of the restored member with --skip-hash-check";
+
+/// The counters of a store. In one history, none of them falls while the index grows.
+#[derive(Clone, Copy)]
+struct Progress {
+    index: Index,
+    revision: i64,
+    auth_revision: u64,
+}
+
+impl Progress {
+    fn of(store: &Store<Lmdb>) -> Result<Self, Fault> {
+        let auth_revision = auth_revision(store.backend().get(Bucket::Auth, buckets::AUTH_REVISION)?);
+        Ok(Self { index: store.applied().index, revision: store.current(), auth_revision })
+    }
+
+    fn contradicts(self, other: Self) -> bool {
+        [(self, other), (other, self)].iter().any(|(early, late)| {
+            early.index <= late.index && (late.revision < early.revision || late.auth_revision < early.auth_revision)
+        })
+    }
+}
+
+/// Revisions start at 1, with or without a row.
+fn auth_revision(row: Option<Bytes>) -> u64 {
+    row.and_then(|row| row.first_chunk().copied()).map_or(0, u64::from_be_bytes).max(1)
+}
+
+/// What the check needs to know of the backup, before the replay changes it.
+pub(super) struct Origin {
+    progress: Progress,
+    newest_put: Option<KeyValue>,
+}
+
+impl Origin {
+    pub(super) fn of(backup: &Store<Lmdb>) -> Result<Self, ToolError> {
+        Ok(Self { progress: Progress::of(backup)?, newest_put: newest_put(backup)? })
+    }
+}
+
+/// What a member's store says about a replay of that member's WAL.
+enum Verdict {
+    Agrees,
+    Differs,
+    Unknown,
+}
+
+impl WalReplay {
+    /// `scratch` is an existing directory for temporary files.
+    pub(super) fn check_lineage(
+        &self,
+        origin: &Origin,
+        replayed: &Store<Lmdb>,
+        scratch: &Path,
+    ) -> Result<(), ToolError> {
+        let verdict = self.ask_store(origin.progress, replayed, scratch);
+        // The replay reports the damage that concerns it.
+        let lacks = |put| block_on(has_only_other_puts(&self.wal_dir, origin.progress.index, put)).unwrap_or(false);
+        match verdict.unwrap_or(Verdict::Unknown) {
+            Verdict::Agrees => Ok(()),
+            Verdict::Differs => self.omit(
+                "the replay differs from that member's store. Unless the store is wrong, its cluster was restored or \
+                 bootstrapped since the backup",
+                REMEDY,
+            ),
+            Verdict::Unknown if origin.newest_put.as_ref().is_some_and(lacks) => self.omit(
+                "the WAL lacks the backup's newest put, and no store confirms the replay. That matters only if the \
+                 cluster was restored or bootstrapped since the backup",
+                REMEDY,
+            ),
+            Verdict::Unknown => {
+                eprint_line(format!(
+                    "Note: no store confirms the replay of {}. If the cluster was restored or bootstrapped since the backup, writes are missing: {REMEDY}",
+                    self.wal_dir.display()
+                ));
+                Ok(())
+            }
+        }
+    }
+
+    /// Fails if the member's store is missing, corrupt or in use.
+    fn ask_store(&self, backup: Progress, replayed: &Store<Lmdb>, scratch: &Path) -> Result<Verdict, ToolError> {
+        let Some(data_dir) = &self.data_dir else { return Ok(Verdict::Unknown) };
+        let witness = Source::open_data_dir(data_dir, NO_WAIT)?;
+        let verdict = compare(&witness, backup, replayed)?;
+        if !matches!(verdict, Verdict::Unknown) || backup.index <= witness.applied()?.index {
+            return Ok(verdict);
+        }
+        // The member was killed before its store had the backup's last entry.
+        let copy = load_store(lmdb_copy::copy(&witness, &scratch.join("witness"))?)?;
+        let mut continuation = read_wal_after(&copy, &self.wal_dir, None)?;
+        while copy.applied().index < backup.index {
+            let entries = continuation.batch_after(copy.applied().index)?;
+            if entries.is_empty() {
+                break;
+            }
+            block_on(replay(&copy, entries, i64::MAX))?;
+        }
+        Ok(compare(&Source::from_store(&witness.path, copy.backend().clone()), backup, replayed)?)
+    }
+}
+
+/// Compares the history from the backup's revision on. `witness` applied the entries that the replay skipped.
+fn compare(witness: &Source, backup: Progress, replayed: &Store<Lmdb>) -> Result<Verdict, Fault> {
+    let result = Progress::of(replayed)?;
+    let mut revision = witness.compacted()?.max(1);
+    let (mut differs, mut has_replayed_row) = (false, false);
+    let start = RevisionKey::put(Revision::new(backup.revision, 0));
+    let scanned = witness.scan_from(Bucket::Key.name(), Some(start.as_slice()), &mut |key, value| {
+        let at = witness.revision(key)?;
+        revision = revision.max(at);
+        if at <= result.revision {
+            let row = replayed.backend().get(Bucket::Key, key)?;
+            has_replayed_row |= row.is_some() && backup.revision < at;
+            differs |= row.map_or(replayed.compacted() < at, |row| row != value);
+        }
+        Ok(())
+    });
+    // The rows before a corrupt one still count.
+    if differs {
+        return Ok(Verdict::Differs);
+    }
+    scanned?;
+    let auth_revision = auth_revision(witness.row(Bucket::Auth, buckets::AUTH_REVISION)?);
+    let witness = Progress { index: witness.applied()?.index, revision, auth_revision };
+    Ok(if witness.contradicts(backup) || witness.contradicts(result) {
+        Verdict::Differs
+    } else if has_replayed_row || (backup.index..=result.index).contains(&witness.index) {
+        Verdict::Agrees
+    } else {
+        Verdict::Unknown
+    })
 }
 
 /// The longest log without a gap up to `end`, and the index after which it starts. Many transactions may have failed
@@ -48,6 +179,7 @@ async fn read_longest(disk: &RealDisk, dir: &Path, end: Index) -> Result<Option<
     Ok(None)
 }
 
+/// Whether the WAL has puts up to `end`, but not the `wanted` one. In a single history, they must then all have failed.
 async fn has_only_other_puts(dir: &Path, end: Index, wanted: &KeyValue) -> Result<bool, WalError> {
     let disk = RealDisk::default();
     let Some((log, mut after)) = read_longest(&disk, dir, end).await? else { return Ok(false) };
