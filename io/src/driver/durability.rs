@@ -41,10 +41,6 @@ pub(super) const FINAL_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// snapshot after this many bytes for each entry of `--snapshot-count`, but no more often than once per WAL segment.
 const SNAPSHOT_BYTES_PER_ENTRY: u64 = 8 << 10;
 
-/// A due snapshot waits for the store's next commit, but for no more than this many entries. Failed transactions write
-/// no rows, so they cause no commit, and would otherwise grow the WAL without limit.
-const SNAPSHOT_DELAY_MAX: u64 = 1_000;
-
 /// How much is applied between two log snapshots.
 #[derive(Clone, Copy, Debug)]
 pub struct SnapshotInterval {
@@ -432,9 +428,10 @@ impl<B: Backend> Durability<B> {
     fn seal_if_due(&mut self, raft: &Raft, now: Instant) -> Result<(), Fault> {
         let (operations, committing) = self.store.batch_status();
         let pending = self.store.applied();
+        let overdue_entries = self.entries_beyond_snapshot_count(pending.index);
+        // A snapshot needs a commit, also after entries that write no rows, such as failed transactions.
         let is_forced = self.snapshots.force_at.is_some_and(|from| self.sealed < from && from <= pending.index)
-            || self.sealed < pending.index
-                && self.entries_beyond_snapshot_count(pending.index) >= Some(SNAPSHOT_DELAY_MAX);
+            || self.sealed < pending.index && overdue_entries.is_some();
         let due = match self.batching {
             Batching::Install(position) if !committing => {
                 self.batching = Batching::Installing;
@@ -453,7 +450,7 @@ impl<B: Backend> Durability<B> {
             || due <= now
             || !self.flushes.open.is_empty()
             // Committing at the first such entry puts the snapshot where etcd's is.
-            || self.entries_beyond_snapshot_count(pending.index) == Some(0)
+            || overdue_entries == Some(0)
             || !self.can_apply();
         if committing {
             self.batching = Batching::Due(due.max(now + self.settings.batch_interval));

@@ -88,18 +88,15 @@ async fn auto_compaction_removes_history() {
 async fn entries_that_write_nothing_lead_to_log_snapshots() {
     let directory = tempfile::tempdir().unwrap();
     let test_dir = TestDir::new(directory.path()).with_args(&["--snapshot-count=5"]);
-    let (_member, client) = test_dir.start().await;
+    let (_member, mut client) = test_dir.start().await;
     let snapshots = || test_dir.log().matches("saved snapshot to disk").count();
     // The writes of the start can account for the first rounds.
     for _ in 0..4 {
         let before = snapshots();
-        let delete_nothing = async |mut client: KvClient<Channel>| {
-            for _ in 0..110 {
-                let request = pb::DeleteRangeRequest { key: "absent".into(), ..Default::default() };
-                client.delete_range(request).await.unwrap();
-            }
-        };
-        futures_util::future::join_all((0..10).map(|_| delete_nothing(client.clone()))).await;
+        for _ in 0..12 {
+            let request = pb::DeleteRangeRequest { key: "absent".into(), ..Default::default() };
+            client.delete_range(request).await.unwrap();
+        }
         test_dir.wait_until("no log snapshot", || before < snapshots());
     }
 }

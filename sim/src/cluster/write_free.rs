@@ -1,4 +1,4 @@
-//! Scripts long runs of entries that change no rows, while a member crashes or is cut off. Such entries cause no store
+//! Scripts runs of entries that change no rows, while a member crashes or is cut off. Such entries cause no store
 //! commit, but log snapshots must still follow them.
 
 use std::time::Duration;
@@ -15,9 +15,9 @@ use crate::machine::Crash;
 use crate::scenario::options::{Options, Weights};
 use crate::supervise::{Members as _, client_context, run_on_thread};
 
-/// The documented number of entries by which a snapshot may be late.
-const DELAY_MAX: u64 = 1_000;
-const ROUNDS: u64 = 2;
+/// Several times the snapshot interval, and the entries that are kept for followers.
+const DELETES: u64 = 60;
+const ROUNDS: u64 = 5;
 
 /// # Errors
 /// An invariant was violated.
@@ -34,7 +34,7 @@ pub fn run_scenario(seed: u64) -> Result<(), Violation> {
         let delete = |client, count| Client::new(client, &deleter).run_operations(count);
         for round in 0..ROUNDS {
             // A restart writes rows, so the check comes before it.
-            cluster.supervise(POLL_INTERVAL, delete(3 + 2 * round, DELAY_MAX + 100)).await?;
+            cluster.supervise(POLL_INTERVAL, delete(3 + 2 * round, DELETES)).await?;
             cluster.run_for(Duration::from_secs(1)).await?;
             check_snapshots(&cluster, &options)?;
 
@@ -42,8 +42,7 @@ pub fn run_scenario(seed: u64) -> Result<(), Violation> {
             if rng.draw(0, 1) == 0 {
                 isolate(&cluster, victim);
             }
-            // The crash comes at about the time of the next overdue snapshot.
-            cluster.supervise(POLL_INTERVAL, delete(4 + 2 * round, rng.draw(DELAY_MAX - 100, DELAY_MAX))).await?;
+            cluster.supervise(POLL_INTERVAL, delete(4 + 2 * round, rng.draw(1, DELETES))).await?;
             cluster.worlds[victim].crash(if rng.draw(0, 1) == 0 { Crash::Kill } else { Crash::PowerCut }).await;
             cluster.net.heal_partition();
             cluster.recover().await?;
@@ -56,7 +55,7 @@ fn check_snapshots(cluster: &Cluster, options: &Options) -> Result<(), Violation
     for slot in 0..options.cluster.members {
         let (member, _) = cluster.net.server_at(slot).expect("the member is running");
         let entries = member.driver().state().applied().0 - snapshot_index(cluster.worlds[slot].machine());
-        if options.member.snapshot_entries + DELAY_MAX < entries {
+        if options.member.snapshot_entries < entries {
             let message = format!("m{slot} has applied {entries} entries since its last log snapshot");
             return Err(Violation::new(Invariant::Bounds, message));
         }

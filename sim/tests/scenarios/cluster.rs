@@ -50,7 +50,7 @@ fn backup_has_restore_points_that_equal_the_history() {
 /// `WRITE_FREE=1000` runs more seeds.
 #[test]
 fn entries_that_write_nothing_lead_to_log_snapshots() {
-    let count = std::env::var("WRITE_FREE").map_or(4, |count| count.parse().expect("WRITE_FREE is a number"));
+    let count = std::env::var("WRITE_FREE").map_or(20, |count| count.parse().expect("WRITE_FREE is a number"));
     for seed in 1..=count {
         assert_eq!(detcd_sim::cluster::write_free::run_scenario(seed), Ok(()), "seed {seed}");
     }

@@ -144,7 +144,11 @@ impl ConsensusLedger {
 
 #[cfg(test)]
 mod tests {
+    use detcd_core::ids::Term;
+    use detcd_core::raft::LogPosition;
+
     use super::*;
+    use crate::record::{Trace, TraceOutput};
 
     fn member(id: u64, url: &str) -> Member {
         Member { id: MemberId(id), peer_urls: vec![url.to_owned()], ..Member::default() }
@@ -173,6 +177,25 @@ mod tests {
             assert_eq!(model.apply_change(MemberId(node), kind.clone()), is_changed, "{kind:?} of {node}");
         }
         assert_eq!(model.configuration(), Configuration { voters: ids(&[1, 3]), learners: ids(&[]) });
+    }
+
+    /// A blackout can lose the commit index of a removal, as in swarm seed 42236623064849.
+    #[test]
+    fn quorum_is_counted_in_the_configuration_of_the_best_candidate() {
+        let config = |voters: &[u64]| Configuration { voters: ids(voters), learners: ids(&[]) };
+        let ledger = ConsensusLedger::new(Trace::new(TraceOutput::Discard));
+        ledger.lock().membership.configurations =
+            vec![(Index(4), config(&[1, 2, 3, 4])), (Index(9), config(&[1, 2, 3]))];
+        let observe = |id, last, voters: &[u64]| {
+            let base = LogPosition::new(Index(last), Term(2));
+            let state = MemberState { base, configuration: config(voters), ..MemberState::default() };
+            ledger.lock().members.insert(MemberId(id), state);
+        };
+        observe(1, 10, &[1, 2, 3, 4]);
+        observe(2, 9, &[1, 2, 3]);
+        assert!(!ledger.is_quorum(&ids(&[1, 2])) && ledger.is_quorum(&ids(&[1, 2, 3])));
+        observe(2, 10, &[1, 2, 3]);
+        assert!(ledger.is_quorum(&ids(&[1, 2])) && !ledger.is_quorum(&ids(&[2, 4])));
     }
 
     #[test]
