@@ -143,7 +143,7 @@ fn compare(witness: &Source, backup: Progress, replayed: &Store<Lmdb>) -> Result
         if at <= result.revision {
             let row = replayed.backend().get(Bucket::Key, key)?;
             has_replayed_row |= row.is_some() && backup.revision < at;
-            differs |= row.map_or(replayed.compacted() < at, |row| row != value);
+            differs |= row.map_or_else(|| replayed.compacted() < at, |row| row != value);
         }
         Ok(())
     });
