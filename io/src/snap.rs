@@ -122,7 +122,7 @@ pub(crate) async fn save_timed<D: Disk>(
 pub async fn purge<D: Disk>(disk: &D, dir: &Path, keep_max: usize) -> Result<(), Fault> {
     let names = disk.list(dir).await.map_err(Fault::disk("list", dir))?;
     // Names sort by term, then index.
-    let snaps = names.iter().rev().filter(|name| name.to_str().is_some_and(|name| name.ends_with(SUFFIX)));
+    let snaps = names.iter().rev().filter(|name| name.to_str().and_then(parse_name).is_some());
     for name in snaps.skip(keep_max) {
         let path = dir.join(name);
         disk.remove_file(&path).await.map_err(Fault::disk("remove", &path))?;
@@ -212,6 +212,19 @@ mod tests {
         for length in 1..bytes.len() {
             assert!(decode(bytes[..length].to_vec()).is_err(), "length {length}");
         }
+    }
+
+    #[test]
+    fn temporary_files_do_not_count_as_snapshots_in_a_purge() {
+        let (disk, dir) = (MemoryDisk::new(), Path::new("snap"));
+        ready(disk.create_dir_all(dir)).unwrap();
+        let names = [10, 11, 12].map(|index| file_name(sample(index).position));
+        let temporary = format!("tmp.{}", file_name(sample(13).position));
+        for name in names.iter().chain([&temporary]) {
+            disk.put(&dir.join(name), Vec::new());
+        }
+        ready(purge(&disk, dir, 2)).unwrap();
+        assert_eq!(ready(disk.list(dir)).unwrap(), [&*names[1], &*names[2], &*temporary]);
     }
 
     #[test]

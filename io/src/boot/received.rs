@@ -74,14 +74,14 @@ pub(crate) async fn install<D: Disk>(disk: &D, paths: &MemberPaths, position: Lo
     sync(disk, &paths.member()).await
 }
 
-/// Removes partially received snapshots, to which nothing refers.
+/// Removes partially received snapshots and partially written `.snap` files, to which nothing refers.
 async fn remove_unfinished<D: Disk>(disk: &D, directory: &Path) -> Result<(), Fault> {
     if !exists(disk, directory).await.map_err(Fault::disk("look for", directory))? {
         return Ok(());
     }
     for name in disk.list(directory).await.map_err(Fault::disk("list", directory))? {
         let text = name.to_string_lossy();
-        if text.starts_with("tmp.") && text.ends_with(".snap.db") {
+        if text.starts_with("tmp.") && (text.ends_with(".snap.db") || text.ends_with(".snap")) {
             let path = directory.join(&name);
             disk.remove_file(&path).await.map_err(Fault::disk("remove", &path))?;
         }
@@ -164,7 +164,7 @@ mod tests {
         for (index, store) in [(10, &b"the leader's"[..]), (11, b"the old one"), (9, b"the old one")] {
             let (disk, paths, position) = member(index).await;
             disk.create_dir_all(&paths.snap()).await.unwrap();
-            for name in ["tmp.0a.3.snap.db", "kept.snap"] {
+            for name in ["tmp.0a.3.snap.db", "tmp.0000000000000002-000000000000000c.snap", "kept.snap"] {
                 write_atomically(&disk, &paths.snap(), name, b"-").await.unwrap();
             }
             // Run twice, as after a crash.
