@@ -436,3 +436,42 @@ fn store_confirms_a_wal_that_has_only_failed_puts_before_the_backup() {
     let (messages, value) = restore(&mut member, "later --from-data-dir d");
     assert!(value == "last" && !messages.contains("Warning"), "{messages}");
 }
+
+/// Runs `before`, saves the backup `b`, bootstraps the directory `d` again, and runs `after` there.
+fn bootstrapped_since(before: &str, after: &str) -> Member {
+    let mut member = Member::stopped();
+    member.start("--data-dir d");
+    member.run(&format!("{before}; detcdctl snapshot save b"));
+    member.stop();
+    member.run("rm -r d");
+    member.start("--data-dir d");
+    member.run(after);
+    member.stop();
+    member
+}
+
+#[test]
+fn store_exposes_a_new_cluster_that_differs_only_before_the_backups_revision() {
+    let seed = |value| format!("detcdctl put config {value}; detcdctl put init done");
+    let member = bootstrapped_since(&seed("old"), &format!("{}; detcdctl put k 1; detcdctl put k 2", seed("new")));
+    assert_refused(&member, "b --from-data-dir d", "differs from that member's store");
+    assert_refused(&member, "b --from-data-dir d --to-revision 4", "differs from that member's store");
+}
+
+#[test]
+fn store_exposes_a_new_cluster_that_has_compacted_every_differing_row() {
+    let jobs = "for i in 1 2 3; do detcdctl put job$i v; done; detcdctl del --prefix job";
+    let after = format!("{jobs}; detcdctl put k v; detcdctl compact --physical 6");
+    let member = bootstrapped_since("detcdctl put old1 v; detcdctl put old2 v", &after);
+    assert_refused(&member, "b --from-data-dir d", "differs from that member's store");
+}
+
+#[test]
+fn store_exposes_skipped_lease_grants_although_it_is_behind_its_wal() {
+    let mut member = restored_since("true", "for i in $(seq 8); do detcdctl lease grant 900; done; detcdctl put k 1");
+    assert_refused(&member, "b --from-data-dir d", "differs from that member's store");
+    member.run("cp d/member/lmdb/data.mdb earlier");
+    write(&mut member, "--data-dir d", "2", 1);
+    member.run("cp earlier d/member/lmdb/data.mdb");
+    assert_refused(&member, "b --from-data-dir d", "differs from that member's store");
+}

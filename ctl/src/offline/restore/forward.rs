@@ -4,6 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
+use detcd_core::ids::Index;
 use detcd_core::raft::LogPosition;
 use detcd_io::disk::RealDisk;
 use detcd_io::store::Store;
@@ -54,21 +55,22 @@ impl WalReplay {
         }
         let origin = (!self.is_own).then(|| Origin::of(store)).transpose()?;
         let revision = target.unwrap_or(i64::MAX);
-        while store.current() < revision {
-            let entries = continuation.batch_after(store.applied().index)?;
-            if entries.is_empty() {
-                break;
-            }
-            block_on(replay(store, entries, revision))?;
+        let mut is_compared = false;
+        if let Some(origin) = &origin
+            && let Some(witness) = self.open_witness()
+        {
+            replay_until(store, &mut continuation, witness.index, revision)?;
+            is_compared = self.check_against(&witness, origin, store, scratch)?;
         }
-        if let Some(origin) = origin {
-            self.check_lineage(&origin, store, scratch)?;
-        }
+        replay_until(store, &mut continuation, Index(u64::MAX), revision)?;
         if let Some(defect) = continuation.defect.as_ref().filter(|_| Some(store.current()) < target) {
             let cause = format!("the replay ends at revision {}, before {revision}: {defect}", store.current());
             return Err(refused(&self.wal_dir, format!("{cause}; use a newer backup, or another member's WAL")));
         }
         self.check_omissions(&continuation, last_applied(store), target.is_some())?;
+        if let Some(origin) = origin.filter(|_| !is_compared) {
+            self.check_wal_alone(&origin)?;
+        }
         if continuation.committed().index < store.applied().index && store.membership().iter().len() > 1 {
             eprint_line(
                 "Note: the last entries were not known to be committed; if this member was partitioned, use another member's WAL",
@@ -76,6 +78,24 @@ impl WalReplay {
         }
         Ok(())
     }
+}
+
+/// Applies entries until the store reaches `index` or `revision`, or the WAL ends.
+pub(super) fn replay_until(
+    store: &Store<Lmdb>,
+    wal: &mut Continuation,
+    index: Index,
+    revision: i64,
+) -> Result<(), ToolError> {
+    while store.applied().index < index && store.current() < revision {
+        let mut entries = wal.batch_after(store.applied().index)?;
+        entries.retain(|entry| entry.index <= index);
+        if entries.is_empty() {
+            break;
+        }
+        block_on(replay(store, entries, revision))?;
+    }
+    Ok(())
 }
 
 fn last_applied(store: &Store<Lmdb>) -> LogPosition {

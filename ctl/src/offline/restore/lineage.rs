@@ -3,6 +3,7 @@
 //! A restored cluster can have the same IDs, and starts its log again. It may therefore reach a backup's index and term
 //! with other entries, which a replay would skip. The store beside the WAL shows that. A WAL alone can only suggest it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::path::Path;
 
@@ -19,9 +20,8 @@ use detcd_io::store::backend::{Backend as _, ScanRange, Visit};
 use detcd_io::store::buckets::{self, Bucket, RevisionKey, RowKind};
 use detcd_io::store::lmdb::Lmdb;
 use detcd_io::wal::{self, EntryReader, Recovered, Scanned, WalError};
-use detcd_io::workers::replay::replay;
 
-use super::forward::{WalReplay, read_wal_after};
+use super::forward::{WalReplay, read_wal_after, replay_until};
 use crate::offline::source::{NO_WAIT, Source};
 use crate::offline::{ToolError, block_on, lmdb_copy, load_store};
 use crate::text::eprint_line;
@@ -76,91 +76,143 @@ enum Verdict {
     Unknown,
 }
 
+/// The store beside the WAL. It has applied the entries that the replay skips.
+pub(super) struct Witness {
+    store: Source,
+    /// The last applied entry. A replay must have the same state there.
+    pub(super) index: Index,
+}
+
 impl WalReplay {
-    /// `scratch` is an existing directory for temporary files.
-    pub(super) fn check_lineage(
+    /// `None` if the member's store is missing, unreadable or in use.
+    pub(super) fn open_witness(&self) -> Option<Witness> {
+        let store = Source::open_data_dir(self.data_dir.as_ref()?, NO_WAIT).ok()?;
+        Some(Witness { index: store.applied().ok()?.index, store })
+    }
+
+    /// Refuses a replay that differs from `witness`. Returns whether their histories could be compared. `scratch` is an
+    /// existing directory for temporary files.
+    pub(super) fn check_against(
         &self,
+        witness: &Witness,
         origin: &Origin,
         replayed: &Store<Lmdb>,
         scratch: &Path,
-    ) -> Result<(), ToolError> {
-        let verdict = self.ask_store(origin.progress, replayed, scratch);
+    ) -> Result<bool, ToolError> {
+        match self.ask(witness, origin.progress, replayed, scratch).unwrap_or(Verdict::Unknown) {
+            Verdict::Agrees => Ok(true),
+            Verdict::Differs => {
+                let cause = "the replay differs from that member's store. Unless the store is wrong, its cluster was \
+                             restored or bootstrapped since the backup";
+                self.omit(cause, REMEDY).map(|()| true)
+            }
+            Verdict::Unknown => Ok(false),
+        }
+    }
+
+    /// The weaker check, for a replay that no store could be compared with.
+    pub(super) fn check_wal_alone(&self, origin: &Origin) -> Result<(), ToolError> {
         // The replay reports the damage that concerns it.
         let lacks = |put| block_on(has_only_other_puts(&self.wal_dir, origin.progress.index, put)).unwrap_or(false);
-        match verdict.unwrap_or(Verdict::Unknown) {
-            Verdict::Agrees => Ok(()),
-            Verdict::Differs => self.omit(
-                "the replay differs from that member's store. Unless the store is wrong, its cluster was restored or \
-                 bootstrapped since the backup",
-                REMEDY,
-            ),
-            Verdict::Unknown if origin.newest_put.as_ref().is_some_and(lacks) => self.omit(
+        if origin.newest_put.as_ref().is_some_and(lacks) {
+            return self.omit(
                 "the WAL lacks the backup's newest put, and no store confirms the replay. That matters only if the \
                  cluster was restored or bootstrapped since the backup",
                 REMEDY,
-            ),
-            Verdict::Unknown => {
-                eprint_line(format!(
-                    "Note: no store confirms the replay of {}. If the cluster was restored or bootstrapped since the backup, writes are missing: {REMEDY}",
-                    self.wal_dir.display()
-                ));
-                Ok(())
-            }
+            );
         }
+        eprint_line(format!(
+            "Note: no store confirms the replay of {}. If the cluster was restored or bootstrapped since the backup, writes are missing: {REMEDY}",
+            self.wal_dir.display()
+        ));
+        Ok(())
     }
 
-    /// Fails if the member's store is missing, corrupt or in use.
-    fn ask_store(&self, backup: Progress, replayed: &Store<Lmdb>, scratch: &Path) -> Result<Verdict, ToolError> {
-        let Some(data_dir) = &self.data_dir else { return Ok(Verdict::Unknown) };
-        let witness = Source::open_data_dir(data_dir, NO_WAIT)?;
-        let verdict = compare(&witness, backup, replayed)?;
-        if !matches!(verdict, Verdict::Unknown) || backup.index <= witness.applied()?.index {
+    /// Fails if the member's store is corrupt.
+    fn ask(
+        &self,
+        witness: &Witness,
+        backup: Progress,
+        replayed: &Store<Lmdb>,
+        scratch: &Path,
+    ) -> Result<Verdict, ToolError> {
+        let verdict = compare(&witness.store, backup, replayed)?;
+        if !matches!(verdict, Verdict::Unknown) || backup.index <= witness.index {
             return Ok(verdict);
         }
         // The member was killed before its store had the backup's last entry.
-        let copy = load_store(lmdb_copy::copy(&witness, &scratch.join("witness"))?)?;
-        let mut continuation = read_wal_after(&copy, &self.wal_dir, None)?;
-        while copy.applied().index < backup.index {
-            let entries = continuation.batch_after(copy.applied().index)?;
-            if entries.is_empty() {
-                break;
-            }
-            block_on(replay(&copy, entries, i64::MAX))?;
-        }
-        Ok(compare(&Source::from_store(&witness.path, copy.backend().clone()), backup, replayed)?)
+        let copy = load_store(lmdb_copy::copy(&witness.store, &scratch.join("witness"))?)?;
+        replay_until(&copy, &mut read_wal_after(&copy, &self.wal_dir, None)?, backup.index, i64::MAX)?;
+        Ok(compare(&Source::from_store(&witness.store.path, copy.backend().clone()), backup, replayed)?)
     }
 }
 
-/// Compares the history from the backup's revision on. `witness` applied the entries that the replay skipped.
+/// Compares all that both stores still know about the replay's last revision.
 fn compare(witness: &Source, backup: Progress, replayed: &Store<Lmdb>) -> Result<Verdict, Fault> {
     let result = Progress::of(replayed)?;
-    let mut revision = witness.compacted()?.max(1);
+    let compacted = witness.compacted()?;
+    let mut revision = compacted.max(1);
     let (mut differs, mut has_replayed_row) = (false, false);
-    let start = RevisionKey::put(Revision::new(backup.revision, 0));
-    let scanned = witness.scan_from(Bucket::Key.name(), Some(start.as_slice()), &mut |key, value| {
-        let at = witness.revision(key)?;
-        revision = revision.max(at);
-        if at <= result.revision {
-            let row = replayed.backend().get(Bucket::Key, key)?;
-            has_replayed_row |= row.is_some() && backup.revision < at;
-            differs |= row.map_or_else(|| replayed.compacted() < at, |row| row != value);
+    // The newest rows come first, because a scan ends at a corrupt row.
+    for start in [backup.revision, 0].map(|main| RevisionKey::put(Revision::new(main, 0))) {
+        let scanned = witness.scan_from(Bucket::Key.name(), Some(start.as_slice()), &mut |key, value| {
+            let at = witness.revision(key)?;
+            revision = revision.max(at);
+            if at <= result.revision {
+                let row = replayed.backend().get(Bucket::Key, key)?;
+                has_replayed_row |= row.is_some() && backup.revision < at;
+                differs |= row.map_or_else(|| replayed.compacted() < at, |row| row != value);
+            }
+            Ok(())
+        });
+        if differs {
+            return Ok(Verdict::Differs);
         }
-        Ok(())
-    });
-    // The rows before a corrupt one still count.
-    if differs {
-        return Ok(Verdict::Differs);
+        scanned?;
     }
-    scanned?;
     let auth_revision = auth_revision(witness.row(Bucket::Auth, buckets::AUTH_REVISION)?);
-    let witness = Progress { index: witness.applied()?.index, revision, auth_revision };
-    Ok(if witness.contradicts(backup) || witness.contradicts(result) {
+    let progress = Progress { index: witness.applied()?.index, revision, auth_revision };
+    let replayed = Source::from_store(&witness.path, replayed.backend().clone());
+    let has_revision = (compacted..=revision).contains(&result.revision);
+    let is_level = progress.index == result.index;
+    let differs = progress.contradicts(backup)
+        || progress.contradicts(result)
+        || has_revision && live_keys(witness, result.revision)? != live_keys(&replayed, result.revision)?
+        || is_level && names(witness)? != names(&replayed)?;
+    Ok(if differs {
         Verdict::Differs
-    } else if has_replayed_row || (backup.index..=result.index).contains(&witness.index) {
+    } else if is_level || has_replayed_row {
         Verdict::Agrees
     } else {
         Verdict::Unknown
     })
+}
+
+/// The keys that exist at `revision`, with their modification revisions. A compaction up to there changes neither.
+fn live_keys(store: &Source, revision: i64) -> Result<BTreeMap<Vec<u8>, i64>, Fault> {
+    let mut keys = BTreeMap::new();
+    store.scan(Bucket::Key.name(), &mut |key, value| {
+        match store.decode_key_row(key, value)? {
+            (_, kv) if revision < kv.modified => None,
+            // A copy of the key, so that the value is freed.
+            (RowKind::Put, kv) => keys.insert(kv.key.to_vec(), kv.modified),
+            (RowKind::Tombstone, kv) => keys.remove(&*kv.key),
+        };
+        Ok(())
+    })?;
+    Ok(keys)
+}
+
+/// The leases, users and roles. Their rows may differ between members, as in a lease's remaining TTL.
+fn names(store: &Source) -> Result<BTreeSet<(Bucket, Vec<u8>)>, Fault> {
+    let mut names = BTreeSet::new();
+    for bucket in [Bucket::Lease, Bucket::AuthUsers, Bucket::AuthRoles] {
+        store.scan(bucket.name(), &mut |name, _| {
+            names.insert((bucket, name.to_vec()));
+            Ok(())
+        })?;
+    }
+    Ok(names)
 }
 
 /// The longest log without a gap up to `end`, and the index after which it starts. Many transactions may have failed
