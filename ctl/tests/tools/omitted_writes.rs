@@ -165,6 +165,8 @@ fn receive_snapshot(member: &Member, directory: &str, ahead: u64) {
     let put = log.entries.iter().rfind(|entry| entry.payload.windows(5).any(|bytes| bytes == b"value")).unwrap();
     wal.append(&Write {
         entries: vec![Entry { index: last.index.next(), term: last.term, ..put.clone() }],
+        // The commit index waits for the next write, so even a graceful shutdown may not have recorded it.
+        hard_state: Some(HardState { commit: last.index, ..log.hard_state }),
         ..EMPTY_WRITE
     });
     let mark = LogPosition::new(Index(last.index.0 + 1 + ahead), Term(last.term.0 + 10));
