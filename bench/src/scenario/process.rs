@@ -180,12 +180,13 @@ mod tests {
     fn meter_counts_from_last_restart() {
         let own_clock = CpuClock::of(std::process::id()).expect("own process");
         let mut meter = Meter::start([own_clock]).expect("own process");
-        let until = Instant::now() + Duration::from_millis(60);
-        while Instant::now() < until {
+        // CPU time, because a busy machine may not run this process at all for a while.
+        let (started, work) = (own_clock.now().expect("alive"), Duration::from_millis(60));
+        while own_clock.now().expect("alive") < started + work {
             std::hint::spin_loop();
         }
-        assert!(Duration::from_millis(5) < meter.read().expect("alive").server);
-        assert!(0.05 < meter.read().expect("alive").generator);
+        assert!(work <= meter.read().expect("alive").server);
+        assert!(0.0 < meter.read().expect("alive").generator);
         let before = meter.read().expect("alive").server;
         meter.restart();
         assert!(meter.read().expect("alive").server < before);
