@@ -107,6 +107,25 @@ func TestLostLeaseIsAViolationOnlyWithAHealthyQuorum(t *testing.T) {
 	}
 }
 
+func TestLostLeaseIsExcusedOnlyBehindEtcdAfterADelay(t *testing.T) {
+	for _, test := range []struct {
+		previous, violation string
+		member              int
+		isDelayed           bool
+	}{{"old", "", 1, true}, {"old", "lease", 1, false}, {"old", "lease", 0, true}, {"", "lease", 1, true}} {
+		expect(t, test.violation, func(r *run) {
+			r.Previous = test.previous
+			r.members[1].host = 2
+			if test.isDelayed {
+				r.latency.impair()()
+			}
+			c := &client{Client: brokenClient.Client}
+			c.renewals.Store(&renewalStream{address: strings.TrimPrefix(r.members[test.member].clientURL(), "https://")})
+			r.hold(r.ctx, c)
+		})
+	}
+}
+
 func TestWriteOfASecondLockHolderIsAViolation(t *testing.T) {
 	for written, violation := range map[int64]string{7: "", 8: "lock"} {
 		c := scripted(t, func(response any) {

@@ -148,6 +148,7 @@ func (i injection) dropPackets() error {
 func (i injection) delay() error {
 	roundTrip := draw(i, 20*ms, 100*ms, 200*ms)
 	i.note("round trips take %v", roundTrip)
+	defer i.latency.impair()()
 	return i.impair(machine.Rule{From: hosts(i.members...), To: hosts(i.members...), Delay: roundTrip / 2})
 }
 

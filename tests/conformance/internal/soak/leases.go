@@ -56,7 +56,7 @@ func (r *run) hold(ctx context.Context, c *client) {
 		if now := time.Now().Unix(); r.lastLeaseLoss.Swap(now) != now {
 			r.log("%s gave up on lease %x: %s", c.name, lease.ID, r.describeRenewals(c.renewals.Load()))
 		}
-		if quorum := r.healthyQuorum(heldTTL); quorum != nil {
+		if quorum := r.healthyQuorum(heldTTL); quorum != nil && !r.wasThrottledByEtcd(c.renewals.Load()) {
 			r.fail("lease: %x was lost, although %v were healthy", lease.ID, quorum)
 		}
 	}

@@ -63,6 +63,12 @@ func (r *run) describeRenewals(s *renewalStream) string {
 	return fmt.Sprintf("%s has answered %d of %d renewals in %v", name, s.answered.Load(), s.sent.Load(), age)
 }
 
+// wasThrottledByEtcd reports whether a delay has limited the stream during a lease's TTL. etcd forwards one renewal per
+// round trip, whichever member leads.
+func (r *run) wasThrottledByEtcd(s *renewalStream) bool {
+	return r.isMixed() && s != nil && r.members[1].clientURL() == "https://"+s.address && !r.latency.hasLasted(heldTTL)
+}
+
 // logBacklog shows whether a stream is stalled or only slow, before it loses leases.
 func (r *run) logBacklog(c *client) {
 	r.repeat(3*time.Second, time.Second, func(context.Context) {

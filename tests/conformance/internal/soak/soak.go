@@ -59,7 +59,9 @@ type run struct {
 	root        *client
 	history     *history.History
 	// health is impaired by the faults that may stop the whole cluster.
-	health       health
+	health health
+	// latency is impaired while round trips between members are slow.
+	latency      health
 	values       atomic.Int64
 	isOverloaded atomic.Bool
 	// lastLeaseLoss is in Unix seconds.
