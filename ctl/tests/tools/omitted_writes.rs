@@ -477,3 +477,45 @@ fn store_exposes_skipped_lease_grants_although_it_is_behind_its_wal() {
     member.run("cp earlier d/member/lmdb/data.mdb");
     assert_refused(&member, "b --from-data-dir d", "differs from that member's store");
 }
+
+#[test]
+fn store_exposes_a_new_cluster_that_is_compacted_past_the_target() {
+    let seed = |key| format!("detcdctl put {key} v; detcdctl put init done");
+    let after =
+        format!("{}; detcdctl put k 1; detcdctl del new; detcdctl put x v; detcdctl compact --physical 6", seed("new"));
+    let member = bootstrapped_since(&seed("old"), &after);
+    assert_refused(&member, "b --from-data-dir d --to-revision 4", "differs from that member's store");
+}
+
+#[test]
+fn store_that_is_compacted_past_the_target_confirms_nothing() {
+    let seed = |value| format!("detcdctl put config {value}; detcdctl put init done");
+    // Only the compacted row shows that `config` had another value at the target.
+    let after = format!("{}; detcdctl put k 1; detcdctl put config last; detcdctl compact --physical 5", seed("new"));
+    let mut member = bootstrapped_since(&seed("old"), &after);
+    let (messages, _) = restore(&mut member, "b --from-data-dir d --to-revision 4");
+    assert!(messages.contains("no store confirms the replay"), "{messages}");
+}
+
+#[test]
+fn store_exposes_other_users_roles_and_leases_before_the_target() {
+    for (old, new) in
+        [("user add ann:pw", "user add bob:pw"), ("role add a", "role add b"), ("lease grant 900", "lease grant 900")]
+    {
+        let after = format!("detcdctl {new}; detcdctl put k 1; detcdctl put k 2");
+        let member = bootstrapped_since(&format!("detcdctl {old}"), &after);
+        assert_refused(&member, "b --from-data-dir d --to-revision 2", "differs from that member's store");
+    }
+}
+
+#[test]
+fn store_confirms_a_replay_to_a_target_unless_it_is_corrupt() {
+    let mut member = Member::new();
+    member.run("detcdctl snapshot save b; detcdctl put k value1; detcdctl role add r; detcdctl put k value2");
+    member.stop();
+    let (messages, value) = restore(&mut member, "b --from-data-dir d --to-revision 2");
+    assert!(value == "value1" && !messages.contains("Note") && !messages.contains("Warning"), "{messages}");
+    member.run("LC_ALL=C sed -i s/value2/VALUE2/g d/member/lmdb/data.mdb");
+    let (messages, value) = restore(&mut member, "b --from-data-dir d --to-revision 2");
+    assert!(value == "value1" && messages.contains("cannot compare the replay"), "{messages}");
+}

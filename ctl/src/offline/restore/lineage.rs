@@ -21,7 +21,8 @@ use detcd_io::store::buckets::{self, Bucket, RevisionKey, RowKind};
 use detcd_io::store::lmdb::Lmdb;
 use detcd_io::wal::{self, EntryReader, Recovered, Scanned, WalError};
 
-use super::forward::{WalReplay, read_wal_after, replay_until};
+use super::forward::{WalReplay, replay_until};
+use crate::offline::continuation::Continuation;
 use crate::offline::source::{NO_WAIT, Source};
 use crate::offline::{ToolError, block_on, lmdb_copy, load_store};
 use crate::text::eprint_line;
@@ -99,7 +100,11 @@ impl WalReplay {
         replayed: &Store<Lmdb>,
         scratch: &Path,
     ) -> Result<bool, ToolError> {
-        match self.ask(witness, origin.progress, replayed, scratch).unwrap_or(Verdict::Unknown) {
+        let verdict = self.ask(witness, origin.progress, replayed, scratch).unwrap_or_else(|error| {
+            eprint_line(format!("Note: cannot compare the replay with the member's store: {error}"));
+            Verdict::Unknown
+        });
+        match verdict {
             Verdict::Agrees => Ok(true),
             Verdict::Differs => {
                 let cause = "the replay differs from that member's store. Unless the store is wrong, its cluster was \
@@ -128,7 +133,7 @@ impl WalReplay {
         Ok(())
     }
 
-    /// Fails if the member's store is corrupt.
+    /// Only stores at the same index can agree, so a copy of the earlier one catches up. Fails if a store is corrupt.
     fn ask(
         &self,
         witness: &Witness,
@@ -137,13 +142,32 @@ impl WalReplay {
         scratch: &Path,
     ) -> Result<Verdict, ToolError> {
         let verdict = compare(&witness.store, backup, replayed)?;
-        if !matches!(verdict, Verdict::Unknown) || backup.index <= witness.index {
+        if !matches!(verdict, Verdict::Unknown) {
             return Ok(verdict);
         }
-        // The member was killed before its store had the backup's last entry.
-        let copy = load_store(lmdb_copy::copy(&witness.store, &scratch.join("witness"))?)?;
-        replay_until(&copy, &mut read_wal_after(&copy, &self.wal_dir, None)?, backup.index, i64::MAX)?;
-        Ok(compare(&Source::from_store(&witness.store.path, copy.backend().clone()), backup, replayed)?)
+        let source = |store: &Store<Lmdb>| Source::from_store(&witness.store.path, store.backend().clone());
+        if witness.index < backup.index {
+            // The member was killed before its store had the backup's last entry.
+            let Some(copy) = self.replay_copy(&witness.store, backup.index, scratch)? else { return Ok(verdict) };
+            return Ok(compare(&source(&copy), backup, replayed)?);
+        }
+        let Some(copy) = self.replay_copy(&source(replayed), witness.index, scratch)? else { return Ok(verdict) };
+        Ok(match compare(&witness.store, backup, &copy)? {
+            // A key may differ at the target, and have been overwritten since.
+            Verdict::Agrees if replayed.current() < witness.store.compacted()? => Verdict::Unknown,
+            verdict => verdict,
+        })
+    }
+
+    /// Replays the WAL onto a copy of `store`, up to `index`. `None` if the WAL ends earlier.
+    fn replay_copy(&self, store: &Source, index: Index, scratch: &Path) -> Result<Option<Store<Lmdb>>, ToolError> {
+        let mut wal = Continuation::read(&self.wal_dir, store.applied()?)?;
+        if wal.last.index < index {
+            return Ok(None);
+        }
+        let copy = load_store(lmdb_copy::copy(store, &scratch.join("compared"))?)?;
+        replay_until(&copy, &mut wal, index, i64::MAX)?;
+        Ok(Some(copy))
     }
 }
 
@@ -152,7 +176,7 @@ fn compare(witness: &Source, backup: Progress, replayed: &Store<Lmdb>) -> Result
     let result = Progress::of(replayed)?;
     let compacted = witness.compacted()?;
     let mut revision = compacted.max(1);
-    let (mut differs, mut has_replayed_row) = (false, false);
+    let mut differs = false;
     // The newest rows come first, because a scan ends at a corrupt row.
     for start in [backup.revision, 0].map(|main| RevisionKey::put(Revision::new(main, 0))) {
         let scanned = witness.scan_from(Bucket::Key.name(), Some(start.as_slice()), &mut |key, value| {
@@ -160,7 +184,6 @@ fn compare(witness: &Source, backup: Progress, replayed: &Store<Lmdb>) -> Result
             revision = revision.max(at);
             if at <= result.revision {
                 let row = replayed.backend().get(Bucket::Key, key)?;
-                has_replayed_row |= row.is_some() && backup.revision < at;
                 differs |= row.map_or_else(|| replayed.compacted() < at, |row| row != value);
             }
             Ok(())
@@ -181,7 +204,7 @@ fn compare(witness: &Source, backup: Progress, replayed: &Store<Lmdb>) -> Result
         || is_level && names(witness)? != names(&replayed)?;
     Ok(if differs {
         Verdict::Differs
-    } else if is_level || has_replayed_row {
+    } else if is_level {
         Verdict::Agrees
     } else {
         Verdict::Unknown
