@@ -14,6 +14,7 @@ mod golden;
 mod http_proxy;
 mod member;
 mod omitted_writes;
+mod other_history;
 mod paths;
 mod point_in_time;
 mod preflight;

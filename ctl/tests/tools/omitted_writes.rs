@@ -8,10 +8,8 @@ use detcd_io::wal::{EMPTY_WRITE, Options, Wal};
 
 use crate::member::{Member, eventually};
 
-const FAILED_TXN: &str = r#"printf 'value("k") = "other"\n\nput k never\n\n\n' | detcdctl txn"#;
-
 /// Starts a member with `flags`, puts `value` this many times, and stops the member.
-fn write(member: &mut Member, flags: &str, value: &str, count: usize) {
+pub(crate) fn write(member: &mut Member, flags: &str, value: &str, count: usize) {
     member.start(flags);
     member.run(&format!("for i in $(seq {count}); do detcdctl put k {value}; done"));
     member.stop();
@@ -34,7 +32,7 @@ fn corrupt_wal(member: &Member, directory: &str, value: &str) {
 }
 
 /// Runs a restore, and returns its messages and the restored value of `k`.
-fn restore(member: &mut Member, arguments: &str) -> (String, String) {
+pub(crate) fn restore(member: &mut Member, arguments: &str) -> (String, String) {
     let messages = member.run(&format!("rm -rf r; detcdutl snapshot restore --data-dir r {arguments} 2>&1"));
     member.start("--data-dir r");
     let value = member.run("detcdctl get k --print-value-only").trim().to_owned();
@@ -43,7 +41,7 @@ fn restore(member: &mut Member, arguments: &str) -> (String, String) {
 }
 
 #[track_caller]
-fn assert_refused(member: &Member, arguments: &str, cause: &str) {
+pub(crate) fn assert_refused(member: &Member, arguments: &str, cause: &str) {
     member.assert_fails(&format!("detcdutl snapshot restore --data-dir refused {arguments}"), 1, cause);
     assert!(!member.path("refused").exists());
 }
@@ -341,181 +339,4 @@ fn ranking_advises_neither_a_rebuild_nor_a_salvage_of_etcds_database() {
         let ranking = member.run(&format!("{change}; detcdutl survivors v3 2>&1"));
         assert!(ranking.ends_with("restore a recent backup with --from-data-dir v3\n"), "{ranking}");
     }
-}
-
-#[test]
-fn wal_of_a_restored_cluster_does_not_continue_the_backup_that_it_came_from() {
-    let mut member = Member::new();
-    member.run("for i in 1 2 3; do detcdctl put k old$i; done; detcdctl snapshot save before");
-    member.run("detcdutl snapshot restore before --data-dir restored");
-    member.start("--data-dir restored");
-    member.run("detcdctl snapshot save unchanged; for i in 1 2 3 4 5; do detcdctl put k new$i; done");
-    // The compaction removes the newest put.
-    member.run("detcdctl put gone 1; detcdctl del gone; detcdctl compact --physical 11; detcdctl snapshot save later");
-    member.run("printf '\\nput k txn\\n\\n\\n' | detcdctl txn; detcdctl snapshot save txn; detcdctl put k last");
-    member.stop();
-    assert_refused(&member, "before --from-data-dir restored", "differs from that member's store");
-    assert_refused(&member, "before --from-wal-dir restored/member/wal", "lacks the backup's newest put");
-    for backup in ["unchanged", "later", "txn", "restored/member/snap/db.imported --skip-hash-check"] {
-        let (messages, value) = restore(&mut member, &format!("{backup} --from-data-dir restored"));
-        assert!(value == "last" && messages.contains("at revision 13"), "{backup}: {messages}");
-    }
-}
-
-#[test]
-fn failed_transactions_since_the_last_put_do_not_make_a_wal_unrelated() {
-    let mut member = Member::stopped();
-    member.start("--data-dir d --snapshot-count 3");
-    member.run("detcdctl put k old");
-    eventually(|| {
-        assert!(member.run(FAILED_TXN).starts_with("FAILURE"));
-        2 < member.read("log").matches("saved snapshot").count()
-    });
-    member.run(&format!("{FAILED_TXN}; detcdctl snapshot save b; detcdctl put k last"));
-    member.stop();
-    assert_eq!(restore(&mut member, "b --from-wal-dir d/member/wal").1, "last");
-}
-
-/// Runs `before`, saves the backup `b`, restores it as the directory `d`, and runs `after` there.
-fn restored_since(before: &str, after: &str) -> Member {
-    let mut member = Member::new();
-    member.run(&format!("for i in 1 2 3; do detcdctl put old$i v; done; {before}; detcdctl snapshot save b"));
-    member.stop();
-    member.run("rm -rf d; detcdutl snapshot restore b --data-dir d");
-    member.start("--data-dir d");
-    member.run(after);
-    member.stop();
-    member
-}
-
-#[test]
-fn store_exposes_a_restored_cluster_whose_wal_looks_related() {
-    let puts = "for i in $(seq 8); do detcdctl put k $i; done";
-    let heartbeat = "detcdctl put health ok";
-    for (before, after) in [
-        (heartbeat, format!("{heartbeat}; {puts}")),
-        (heartbeat, format!("for i in $(seq 8); do {heartbeat}; done")),
-        ("detcdctl del old1; detcdctl compact --physical 5", puts.to_owned()),
-        ("true", format!("detcdctl del old1; for i in 1 2 3 4; do detcdctl del absent; done; {puts}")),
-        ("true", "for i in $(seq 8); do detcdctl role add r$i; done".to_owned()),
-    ] {
-        let member = restored_since(before, &after);
-        assert_refused(&member, "b --from-data-dir d", "differs from that member's store");
-    }
-}
-
-#[test]
-fn restored_cluster_is_exposed_before_the_target_revision_and_by_a_partly_corrupt_store() {
-    let heartbeat = "detcdctl put health ok";
-    let member = restored_since(heartbeat, &format!("{heartbeat}; for i in $(seq 8); do detcdctl put k value$i; done"));
-    assert_refused(&member, "b --from-data-dir d --to-revision 6", "differs from that member's store");
-    member.run("LC_ALL=C sed -i 's/old1/OLD1/g; s/value8/VALUE8/g' d/member/lmdb/data.mdb");
-    assert_refused(&member, "b --from-data-dir d", "differs from that member's store");
-}
-
-#[test]
-fn store_that_is_behind_the_backup_exposes_a_restored_cluster() {
-    let heartbeat = "detcdctl put health ok";
-    let member = restored_since(heartbeat, &format!("for i in $(seq 8); do {heartbeat}; done"));
-    // This is the state before the store's first commit.
-    member.run("rm -r d/member/lmdb; mv d/member/snap/db.imported d/member/snap/db");
-    assert_refused(&member, "b --from-data-dir d", "differs from that member's store");
-}
-
-#[test]
-fn replay_that_no_store_confirms_says_so() {
-    let heartbeat = "detcdctl put health ok";
-    let mut member = restored_since(heartbeat, &format!("for i in $(seq 8); do {heartbeat}; done"));
-    member.run("rm -r d/member/lmdb");
-    let (messages, _) = restore(&mut member, "b --from-data-dir d");
-    assert!(messages.contains("no store confirms the replay of d/member/wal"), "{messages}");
-}
-
-#[test]
-fn store_confirms_a_wal_that_has_only_failed_puts_before_the_backup() {
-    let mut member =
-        restored_since("true", &format!("{FAILED_TXN}; detcdctl snapshot save later; detcdctl put k last"));
-    let (messages, value) = restore(&mut member, "later --from-data-dir d");
-    assert!(value == "last" && !messages.contains("Warning"), "{messages}");
-}
-
-/// Runs `before`, saves the backup `b`, bootstraps the directory `d` again, and runs `after` there.
-fn bootstrapped_since(before: &str, after: &str) -> Member {
-    let mut member = Member::stopped();
-    member.start("--data-dir d");
-    member.run(&format!("{before}; detcdctl snapshot save b"));
-    member.stop();
-    member.run("rm -r d");
-    member.start("--data-dir d");
-    member.run(after);
-    member.stop();
-    member
-}
-
-#[test]
-fn store_exposes_a_new_cluster_that_differs_only_before_the_backups_revision() {
-    let seed = |value| format!("detcdctl put config {value}; detcdctl put init done");
-    let member = bootstrapped_since(&seed("old"), &format!("{}; detcdctl put k 1; detcdctl put k 2", seed("new")));
-    assert_refused(&member, "b --from-data-dir d", "differs from that member's store");
-    assert_refused(&member, "b --from-data-dir d --to-revision 4", "differs from that member's store");
-}
-
-#[test]
-fn store_exposes_a_new_cluster_that_has_compacted_every_differing_row() {
-    let jobs = "for i in 1 2 3; do detcdctl put job$i v; done; detcdctl del --prefix job";
-    let after = format!("{jobs}; detcdctl put k v; detcdctl compact --physical 6");
-    let member = bootstrapped_since("detcdctl put old1 v; detcdctl put old2 v", &after);
-    assert_refused(&member, "b --from-data-dir d", "differs from that member's store");
-}
-
-#[test]
-fn store_exposes_skipped_lease_grants_although_it_is_behind_its_wal() {
-    let mut member = restored_since("true", "for i in $(seq 8); do detcdctl lease grant 900; done; detcdctl put k 1");
-    assert_refused(&member, "b --from-data-dir d", "differs from that member's store");
-    member.run("cp d/member/lmdb/data.mdb earlier");
-    write(&mut member, "--data-dir d", "2", 1);
-    member.run("cp earlier d/member/lmdb/data.mdb");
-    assert_refused(&member, "b --from-data-dir d", "differs from that member's store");
-}
-
-#[test]
-fn store_exposes_a_new_cluster_that_is_compacted_past_the_target() {
-    let seed = |key| format!("detcdctl put {key} v; detcdctl put init done");
-    let after =
-        format!("{}; detcdctl put k 1; detcdctl del new; detcdctl put x v; detcdctl compact --physical 6", seed("new"));
-    let member = bootstrapped_since(&seed("old"), &after);
-    assert_refused(&member, "b --from-data-dir d --to-revision 4", "differs from that member's store");
-}
-
-#[test]
-fn store_that_is_compacted_past_the_target_confirms_nothing() {
-    let seed = |value| format!("detcdctl put config {value}; detcdctl put init done");
-    // Only the compacted row shows that `config` had another value at the target.
-    let after = format!("{}; detcdctl put k 1; detcdctl put config last; detcdctl compact --physical 5", seed("new"));
-    let mut member = bootstrapped_since(&seed("old"), &after);
-    let (messages, _) = restore(&mut member, "b --from-data-dir d --to-revision 4");
-    assert!(messages.contains("no store confirms the replay"), "{messages}");
-}
-
-#[test]
-fn store_exposes_other_users_roles_and_leases_before_the_target() {
-    for (old, new) in
-        [("user add ann:pw", "user add bob:pw"), ("role add a", "role add b"), ("lease grant 900", "lease grant 900")]
-    {
-        let after = format!("detcdctl {new}; detcdctl put k 1; detcdctl put k 2");
-        let member = bootstrapped_since(&format!("detcdctl {old}"), &after);
-        assert_refused(&member, "b --from-data-dir d --to-revision 2", "differs from that member's store");
-    }
-}
-
-#[test]
-fn store_confirms_a_replay_to_a_target_unless_it_is_corrupt() {
-    let mut member = Member::new();
-    member.run("detcdctl snapshot save b; detcdctl put k value1; detcdctl role add r; detcdctl put k value2");
-    member.stop();
-    let (messages, value) = restore(&mut member, "b --from-data-dir d --to-revision 2");
-    assert!(value == "value1" && !messages.contains("Note") && !messages.contains("Warning"), "{messages}");
-    member.run("LC_ALL=C sed -i s/value2/VALUE2/g d/member/lmdb/data.mdb");
-    let (messages, value) = restore(&mut member, "b --from-data-dir d --to-revision 2");
-    assert!(value == "value1" && messages.contains("cannot compare the replay"), "{messages}");
 }
