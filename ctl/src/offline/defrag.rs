@@ -29,7 +29,7 @@ impl Defrag {
         let to_failure = |fault| {
             Failure::from(fault).context(format!("Failed to defragment etcd data[{}]", self.data_dir.display()))
         };
-        Source::open_data_dir(&self.data_dir, timeout).and_then(|source| self.defragment(&source)).map_err(to_failure)
+        Source::open_to_modify(&self.data_dir, timeout).and_then(|source| self.defragment(&source)).map_err(to_failure)
     }
 
     fn defragment(&self, source: &Source) -> Result<(), Fault> {

@@ -42,7 +42,7 @@ pub(super) struct Migrate {
 impl Migrate {
     pub(super) fn run(self, timeout: Duration) -> Outcome {
         let target = self.target()?;
-        let source = Source::open_data_dir(&self.data_dir, timeout)?;
+        let source = Source::open_to_modify(&self.data_dir, timeout)?;
         let current = match source.row(Bucket::Meta, buckets::STORAGE_VERSION)? {
             Some(row) => Version::parse(&String::from_utf8_lossy(&row))
                 .ok_or_else(|| source.corrupt("invalid storage version"))?,

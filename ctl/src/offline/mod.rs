@@ -26,6 +26,7 @@ mod inspection;
 mod lmdb_copy;
 mod migrate;
 mod preflight;
+mod read_only;
 mod replay_advice;
 mod restore;
 mod salvage;

@@ -28,6 +28,7 @@ use tokio::runtime::Handle;
 
 use super::archive_source::ArchiveSource;
 use super::block_on;
+use super::read_only::{is_read_only, try_lock_shared};
 use crate::data_dir::member_paths;
 use crate::text::eprint_line;
 
@@ -53,11 +54,16 @@ pub(super) enum Format {
 /// The locks and temporary files that must live as long as the source.
 #[derive(Default)]
 struct Guard {
-    /// The lock on a detcd data directory.
-    _member: Option<RealFile>,
+    _member: Option<MemberLock>,
     /// The lock on an etcd database file.
     _database: Option<FlockGuard>,
     _copy: Option<TempDir>,
+}
+
+/// The lock on a detcd data directory.
+enum MemberLock {
+    Exclusive { _file: RealFile },
+    Shared { _file: FlockGuard },
 }
 
 /// Releases a file's `flock` on drop. Closing alone would not, while a new child process shares the descriptor.
@@ -94,17 +100,33 @@ impl Source {
         if !prefix.ends_with(&LMDB_MAGIC) {
             return Self::open_bbolt(path, timeout, File::try_lock_shared, None);
         }
-        // LMDB opens only directories and writes to them, so work on a temporary copy.
+        Self::open_copy(path, None)
+    }
+
+    /// LMDB opens only directories and writes to them, so this works on a temporary copy of the store file.
+    fn open_copy(path: &Path, member_lock: Option<MemberLock>) -> Result<Self, Fault> {
         let copy = tempfile::tempdir().map_err(Fault::disk("make a copy in", &std::env::temp_dir()))?;
         let store = copy.path().join("lmdb");
         let copy_result = fs::create_dir(&store)
             .and_then(|()| std::io::copy(&mut File::open(path)?, &mut File::create(store.join(LMDB_FILE))?));
         copy_result.map_err(Fault::disk("make a copy in", copy.path()))?;
         let format = Format::Lmdb(open_lmdb(&store)?);
-        Ok(Self { path: path.to_owned(), format, _guard: Guard { _copy: Some(copy), ..Guard::default() } })
+        Ok(Self {
+            path: path.to_owned(),
+            format,
+            _guard: Guard { _member: member_lock, _database: None, _copy: Some(copy) },
+        })
     }
 
-    /// Opens the store of a data directory with an exclusive lock, so that it may be modified.
+    /// Like [`Self::open_data_dir`], but never opens a copy, in which changes would be lost.
+    pub(super) fn open_to_modify(data_dir: &Path, timeout: Duration) -> Result<Self, Fault> {
+        if is_read_only(&member_paths(data_dir.to_owned(), None).store()) {
+            return Err(invalid_store(data_dir, "is on a read-only file system: remount it, or use a copy"));
+        }
+        Self::open_data_dir(data_dir, timeout)
+    }
+
+    /// Locks a data directory, and opens its store.
     pub(super) fn open_data_dir(data_dir: &Path, timeout: Duration) -> Result<Self, Fault> {
         let paths = member_paths(data_dir.to_owned(), None);
         let exists = |path: &Path| path.try_exists().map_err(Fault::disk("look for", path));
@@ -113,6 +135,7 @@ impl Source {
         let has_store = exists(&path)?;
         let is_exported = || has_store && !has_used_database(&paths);
         match (has_store, exists(&paths.etcd_store())? && !is_exported()) {
+            (true, false) if is_read_only(&path) => Self::open_copy(&path, member_lock),
             (true, false) => Ok(Self {
                 path,
                 format: Format::Lmdb(open_lmdb(&paths.store())?),
@@ -134,7 +157,7 @@ impl Source {
         path: &Path,
         timeout: Duration,
         lock: fn(&File) -> Result<(), TryLockError>,
-        member_lock: Option<RealFile>,
+        member_lock: Option<MemberLock>,
     ) -> Result<Self, Fault> {
         let locked = File::open(path).map_err(Fault::disk("open", path))?;
         // Ignore other lock errors: etcd cannot run on a file system without locks.
@@ -270,7 +293,7 @@ impl Source {
 /// The file of a detcd store that no member is using.
 pub(super) struct LockedStore {
     pub(super) file: PathBuf,
-    _member: Option<RealFile>,
+    _member: Option<MemberLock>,
 }
 
 /// Finds the detcd store at `path` without opening it. `None` if `path` is a backup or belongs to etcd.
@@ -316,14 +339,19 @@ fn read_prefix(path: &Path) -> Result<Vec<u8>, Fault> {
 }
 
 /// Locks a data directory, unless no detcd member has run in it.
-fn lock_member(paths: &MemberPaths, timeout: Duration) -> Result<Option<RealFile>, Fault> {
+fn lock_member(paths: &MemberPaths, timeout: Duration) -> Result<Option<MemberLock>, Fault> {
     let path = paths.lock();
     if !path.try_exists().map_err(Fault::disk("look for", &path))? {
         return Ok(None);
     }
+    if is_read_only(&path) {
+        let file = FlockGuard(File::open(&path).map_err(Fault::disk("open", &path))?);
+        wait_for_lock(&path, timeout, || Ok(try_lock_shared(&file.0)))?;
+        return Ok(Some(MemberLock::Shared { _file: file }));
+    }
     let file = block_on(RealDisk::default().open(&path, Access::Write)).map_err(Fault::disk("open", &path))?;
     wait_for_lock(&path, timeout, || block_on(file.lock()).map(|lock| lock == Lock::Acquired))?;
-    Ok(Some(file))
+    Ok(Some(MemberLock::Exclusive { _file: file }))
 }
 
 pub(super) fn bucket_by_name(name: &[u8]) -> Option<Bucket> {

@@ -19,6 +19,7 @@ mod paths;
 mod point_in_time;
 mod preflight;
 mod quota;
+mod read_only;
 mod reports;
 mod restore;
 mod rollback;
