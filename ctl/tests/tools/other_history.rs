@@ -156,7 +156,7 @@ fn store_that_is_compacted_past_the_target_confirms_nothing() {
     let after = format!("{}; detcdctl put k 1; detcdctl put config last; detcdctl compact --physical 5", seed("new"));
     let mut member = bootstrapped_since(&seed("old"), &after);
     let (messages, _) = restore(&mut member, "b --from-data-dir d --to-revision 4");
-    assert!(messages.contains("no store confirms the replay"), "{messages}");
+    assert!(messages.contains("compacted past the target"), "{messages}");
 }
 
 #[test]
@@ -179,5 +179,54 @@ fn store_confirms_a_replay_to_a_target_unless_it_is_corrupt() {
     assert!(value == "value1" && !messages.contains("Note") && !messages.contains("Warning"), "{messages}");
     member.run("LC_ALL=C sed -i s/value2/VALUE2/g d/member/lmdb/data.mdb");
     let (messages, value) = restore(&mut member, "b --from-data-dir d --to-revision 2");
-    assert!(value == "value1" && messages.contains("cannot compare the replay"), "{messages}");
+    assert!(value == "value1" && messages.contains("no store confirms") && messages.contains("checksum"), "{messages}");
+}
+
+#[test]
+fn store_exposes_a_new_cluster_although_the_backup_has_the_target() {
+    let mut member =
+        bootstrapped_since("for i in 1 2 3; do detcdctl put k old$i; done", "detcdctl put k new; detcdctl del k");
+    for target in [2, 4] {
+        let arguments = format!("b --from-data-dir d --to-revision {target}");
+        assert_refused(&member, &arguments, "the backup differs from that member's store");
+    }
+    let (messages, _) = restore(&mut member, "b --from-wal-dir d/member/wal --to-revision 2");
+    assert!(messages.contains("No store confirms that they have the same history"), "{messages}");
+    // The advised command.
+    assert_eq!(restore(&mut member, "d --to-revision 2").1, "new");
+}
+
+#[test]
+fn store_confirms_a_backup_that_has_the_target() {
+    let mut member = Member::new();
+    member.run("detcdctl put k 1; detcdctl put k 2");
+    member.stop();
+    member.run("cp -a d older");
+    member.start("--data-dir d");
+    member.run("detcdctl put k 3; detcdctl snapshot save b; detcdctl role add r; detcdctl put k 4");
+    member.stop();
+    let (messages, value) = restore(&mut member, "b --from-data-dir d --to-revision 2");
+    assert!(value == "1" && !messages.contains("Note"), "{messages}");
+    let (messages, value) = restore(&mut member, "b --from-data-dir older --to-revision 2");
+    assert!(value == "1" && messages.contains("the WAL does not connect"), "{messages}");
+}
+
+#[test]
+fn store_exposes_other_permissions() {
+    let grant = |key| format!("detcdctl role add app; detcdctl role grant-permission app read {key}");
+    let assign = |role| {
+        let add = "detcdctl role add a; detcdctl role add b; detcdctl user add ann --no-password";
+        format!("{add}; detcdctl user grant-role ann {role}")
+    };
+    for (old, new) in [(grant("secret"), grant("public")), (assign("a"), assign("b"))] {
+        let member = bootstrapped_since(&old, &format!("{new}; detcdctl put k v"));
+        assert_refused(&member, "b --from-data-dir d", "differs from that member's store");
+    }
+}
+
+#[test]
+fn store_with_other_password_hashes_confirms_nothing() {
+    let mut member = bootstrapped_since("detcdctl user add ann:old", "detcdctl user add ann:new; detcdctl put k v");
+    let (messages, _) = restore(&mut member, "b --from-data-dir d");
+    assert!(messages.contains("its password hashes differ"), "{messages}");
 }

@@ -42,6 +42,8 @@ impl WalReplay {
         let store = load_store(lmdb_copy::copy(backup, scratch)?)?;
         if target.is_none_or(|revision| store.current() < revision) {
             self.replay_onto(&store, target, scratch)?;
+        } else if !self.is_own {
+            self.check_without_replay(&store, scratch)?;
         }
         Ok(Source::from_store(&backup.path, store.backend().clone()))
     }
@@ -55,12 +57,13 @@ impl WalReplay {
         }
         let origin = (!self.is_own).then(|| Origin::of(store)).transpose()?;
         let revision = target.unwrap_or(i64::MAX);
-        let mut is_compared = false;
-        if let Some(origin) = &origin
-            && let Some(witness) = self.open_witness()
-        {
-            replay_until(store, &mut continuation, witness.index, revision)?;
-            is_compared = self.check_against(&witness, origin, store, scratch)?;
+        let mut doubt = None;
+        if let Some(origin) = &origin {
+            let witness = self.open_witness();
+            if let Ok(witness) = &witness {
+                replay_until(store, &mut continuation, witness.index, revision)?;
+            }
+            doubt = self.check_against(witness, origin, store, scratch)?;
         }
         replay_until(store, &mut continuation, Index(u64::MAX), revision)?;
         if let Some(defect) = continuation.defect.as_ref().filter(|_| Some(store.current()) < target) {
@@ -68,8 +71,8 @@ impl WalReplay {
             return Err(refused(&self.wal_dir, format!("{cause}; use a newer backup, or another member's WAL")));
         }
         self.check_omissions(&continuation, last_applied(store), target.is_some())?;
-        if let Some(origin) = origin.filter(|_| !is_compared) {
-            self.check_wal_alone(&origin)?;
+        if let Some((origin, doubt)) = origin.zip(doubt) {
+            self.check_wal_alone(&origin, &doubt)?;
         }
         if continuation.committed().index < store.applied().index && store.membership().iter().len() > 1 {
             eprint_line(

@@ -3,7 +3,7 @@
 //! A restored cluster can have the same IDs, and starts its log again. It may therefore reach a backup's index and term
 //! with other entries, which a replay would skip. The store beside the WAL shows that. A WAL alone can only suggest it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::Path;
 
@@ -22,6 +22,7 @@ use detcd_io::store::lmdb::Lmdb;
 use detcd_io::wal::{self, EntryReader, Recovered, Scanned, WalError};
 
 use super::forward::{WalReplay, replay_until};
+use super::settings::Settings;
 use crate::offline::continuation::Continuation;
 use crate::offline::source::{NO_WAIT, Source};
 use crate::offline::{ToolError, block_on, lmdb_copy, load_store};
@@ -30,7 +31,8 @@ use crate::text::eprint_line;
 /// How far back the newest put is searched for.
 const REVISIONS_MAX: i64 = 10_000;
 
-const REMEDY: &str = "use a later backup, or member/snap/db.imported of the restored member with --skip-hash-check";
+const REMEDY: &str = "restore that member's data directory itself, or replace only the backup with a later one (a \
+                      restored member has member/snap/db.imported, which needs --skip-hash-check)";
 
 /// The counters of a store. In one history, none of them falls while the index grows.
 #[derive(Clone, Copy)]
@@ -74,8 +76,11 @@ impl Origin {
 enum Verdict {
     Agrees,
     Differs,
-    Unknown,
+    Unknown(Doubt),
 }
+
+/// Why a member's store neither confirms nor refutes a replay.
+type Doubt = String;
 
 /// The store beside the WAL. It has applied the entries that the replay skips.
 pub(super) struct Witness {
@@ -85,38 +90,51 @@ pub(super) struct Witness {
 }
 
 impl WalReplay {
-    /// `None` if the member's store is missing, unreadable or in use.
-    pub(super) fn open_witness(&self) -> Option<Witness> {
-        let store = Source::open_data_dir(self.data_dir.as_ref()?, NO_WAIT).ok()?;
-        Some(Witness { index: store.applied().ok()?.index, store })
+    /// Fails if the member's store is missing, unreadable or in use.
+    pub(super) fn open_witness(&self) -> Result<Witness, Doubt> {
+        let data_dir = self.data_dir.as_ref().ok_or("there is no --from-data-dir")?;
+        let store = Source::open_data_dir(data_dir, NO_WAIT).map_err(|fault| fault.to_string())?;
+        Ok(Witness { index: store.applied().map_err(|fault| fault.to_string())?.index, store })
     }
 
-    /// Refuses a replay that differs from `witness`. Returns whether their histories could be compared. `scratch` is an
-    /// existing directory for temporary files.
+    /// Refuses a replay that differs from `witness`. `scratch` is an existing directory for temporary files.
     pub(super) fn check_against(
         &self,
-        witness: &Witness,
+        witness: Result<Witness, Doubt>,
         origin: &Origin,
         replayed: &Store<Lmdb>,
         scratch: &Path,
-    ) -> Result<bool, ToolError> {
-        let verdict = self.ask(witness, origin.progress, replayed, scratch).unwrap_or_else(|error| {
-            eprint_line(format!("Note: cannot compare the replay with the member's store: {error}"));
-            Verdict::Unknown
+    ) -> Result<Option<Doubt>, ToolError> {
+        let verdict = witness.and_then(|witness| {
+            self.ask(&witness, origin.progress, replayed, scratch).map_err(|error| error.to_string())
         });
-        match verdict {
-            Verdict::Agrees => Ok(true),
+        match verdict.unwrap_or_else(Verdict::Unknown) {
+            Verdict::Agrees => Ok(None),
             Verdict::Differs => {
-                let cause = "the replay differs from that member's store. Unless the store is wrong, its cluster was \
-                             restored or bootstrapped since the backup";
-                self.omit(cause, REMEDY).map(|()| true)
+                let subject = if replayed.applied().index == origin.progress.index { "backup" } else { "replay" };
+                let cause = format!(
+                    "the {subject} differs from that member's store. Unless the store is wrong, its cluster was \
+                     restored or bootstrapped since the backup"
+                );
+                self.omit(&cause, REMEDY).map(|()| None)
             }
-            Verdict::Unknown => Ok(false),
+            Verdict::Unknown(doubt) => Ok(Some(doubt)),
         }
     }
 
+    /// The backup has the target revision, but the user means that revision of the member's history.
+    pub(super) fn check_without_replay(&self, backup: &Store<Lmdb>, scratch: &Path) -> Result<(), ToolError> {
+        if let Some(doubt) = self.check_against(self.open_witness(), &Origin::of(backup)?, backup, scratch)? {
+            eprint_line(format!(
+                "Note: the backup has that revision, so {} is not replayed. No store confirms that they have the same history ({doubt})",
+                self.wal_dir.display()
+            ));
+        }
+        Ok(())
+    }
+
     /// The weaker check, for a replay that no store could be compared with.
-    pub(super) fn check_wal_alone(&self, origin: &Origin) -> Result<(), ToolError> {
+    pub(super) fn check_wal_alone(&self, origin: &Origin, doubt: &str) -> Result<(), ToolError> {
         // The replay reports the damage that concerns it.
         let lacks = |put| block_on(has_only_other_puts(&self.wal_dir, origin.progress.index, put)).unwrap_or(false);
         if origin.newest_put.as_ref().is_some_and(lacks) {
@@ -127,7 +145,7 @@ impl WalReplay {
             );
         }
         eprint_line(format!(
-            "Note: no store confirms the replay of {}. If the cluster was restored or bootstrapped since the backup, writes are missing: {REMEDY}",
+            "Note: no store confirms the replay of {} ({doubt}). If the cluster was restored or bootstrapped since the backup, the result mixes two histories: {REMEDY}",
             self.wal_dir.display()
         ));
         Ok(())
@@ -142,7 +160,7 @@ impl WalReplay {
         scratch: &Path,
     ) -> Result<Verdict, ToolError> {
         let verdict = compare(&witness.store, backup, replayed)?;
-        if !matches!(verdict, Verdict::Unknown) {
+        if witness.index == replayed.applied().index || matches!(verdict, Verdict::Differs) {
             return Ok(verdict);
         }
         let source = |store: &Store<Lmdb>| Source::from_store(&witness.store.path, store.backend().clone());
@@ -154,7 +172,9 @@ impl WalReplay {
         let Some(copy) = self.replay_copy(&source(replayed), witness.index, scratch)? else { return Ok(verdict) };
         Ok(match compare(&witness.store, backup, &copy)? {
             // A key may differ at the target, and have been overwritten since.
-            Verdict::Agrees if replayed.current() < witness.store.compacted()? => Verdict::Unknown,
+            Verdict::Agrees if replayed.current() < witness.store.compacted()? => {
+                Verdict::Unknown("the member's store is compacted past the target".to_owned())
+            }
             verdict => verdict,
         })
     }
@@ -197,17 +217,22 @@ fn compare(witness: &Source, backup: Progress, replayed: &Store<Lmdb>) -> Result
     let progress = Progress { index: witness.applied()?.index, revision, auth_revision };
     let replayed = Source::from_store(&witness.path, replayed.backend().clone());
     let has_revision = (compacted..=revision).contains(&result.revision);
-    let is_level = progress.index == result.index;
-    let differs = progress.contradicts(backup)
+    if progress.contradicts(backup)
         || progress.contradicts(result)
         || has_revision && live_keys(witness, result.revision)? != live_keys(&replayed, result.revision)?
-        || is_level && names(witness)? != names(&replayed)?;
-    Ok(if differs {
+    {
+        return Ok(Verdict::Differs);
+    }
+    if progress.index != result.index {
+        return Ok(Verdict::Unknown("the WAL does not connect the backup with the member's store".to_owned()));
+    }
+    let (expected, found) = (Settings::of(witness)?, Settings::of(&replayed)?);
+    Ok(if expected.details != found.details {
         Verdict::Differs
-    } else if is_level {
-        Verdict::Agrees
+    } else if expected.password_hashes != found.password_hashes {
+        Verdict::Unknown("the member's store matches, but its password hashes differ".to_owned())
     } else {
-        Verdict::Unknown
+        Verdict::Agrees
     })
 }
 
@@ -224,18 +249,6 @@ fn live_keys(store: &Source, revision: i64) -> Result<BTreeMap<Vec<u8>, i64>, Fa
         Ok(())
     })?;
     Ok(keys)
-}
-
-/// The leases, users and roles. Their rows may differ between members, as in a lease's remaining TTL.
-fn names(store: &Source) -> Result<BTreeSet<(Bucket, Vec<u8>)>, Fault> {
-    let mut names = BTreeSet::new();
-    for bucket in [Bucket::Lease, Bucket::AuthUsers, Bucket::AuthRoles] {
-        store.scan(bucket.name(), &mut |name, _| {
-            names.insert((bucket, name.to_vec()));
-            Ok(())
-        })?;
-    }
-    Ok(names)
 }
 
 /// The longest log without a gap up to `end`, and the index after which it starts. Many transactions may have failed

@@ -15,6 +15,7 @@ pub(super) mod forward;
 mod lineage;
 mod omissions;
 mod rewrite;
+mod settings;
 
 use std::fs::{File, TryLockError};
 use std::path::Path;

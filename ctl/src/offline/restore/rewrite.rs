@@ -97,7 +97,7 @@ fn copy_keys(source: &Source, restore: &Restore, copy: &mut BboltCopy<'_>) -> Re
     })?;
     if restore.revision > Some(newest) {
         let hint = if restore.replay_wal.is_some() {
-            "the WAL has no later revisions either"
+            "that includes the replayed WAL: if its member lagged, use another member's"
         } else {
             "for later revisions, replay a member's WAL with --from-data-dir"
         };
