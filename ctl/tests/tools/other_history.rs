@@ -230,3 +230,12 @@ fn store_with_other_password_hashes_confirms_nothing() {
     let (messages, _) = restore(&mut member, "b --from-data-dir d");
     assert!(messages.contains("its password hashes differ"), "{messages}");
 }
+
+#[test]
+fn store_that_is_compacted_between_the_target_and_the_backup_confirms_nothing() {
+    let seed = |value| format!("detcdctl put k {value}; detcdctl put k last");
+    let after = format!("{}; detcdctl compact --physical 3", seed("new"));
+    let mut member = bootstrapped_since(&seed("old"), &after);
+    let (messages, _) = restore(&mut member, "b --from-data-dir d --to-revision 2");
+    assert!(messages.contains("compacted past the target"), "{messages}");
+}

@@ -42,8 +42,8 @@ impl WalReplay {
         let store = load_store(lmdb_copy::copy(backup, scratch)?)?;
         if target.is_none_or(|revision| store.current() < revision) {
             self.replay_onto(&store, target, scratch)?;
-        } else if !self.is_own {
-            self.check_without_replay(&store, scratch)?;
+        } else if let Some(target) = target.filter(|_| !self.is_own) {
+            self.check_without_replay(&store, target, scratch)?;
         }
         Ok(Source::from_store(&backup.path, store.backend().clone()))
     }

@@ -31,6 +31,8 @@ use crate::text::eprint_line;
 /// How far back the newest put is searched for.
 const REVISIONS_MAX: i64 = 10_000;
 
+const COMPACTED: &str = "the member's store is compacted past the target";
+
 const REMEDY: &str = "restore that member's data directory itself, or replace only the backup with a later one (a \
                       restored member has member/snap/db.imported, which needs --skip-hash-check)";
 
@@ -123,8 +125,17 @@ impl WalReplay {
     }
 
     /// The backup has the target revision, but the user means that revision of the member's history.
-    pub(super) fn check_without_replay(&self, backup: &Store<Lmdb>, scratch: &Path) -> Result<(), ToolError> {
-        if let Some(doubt) = self.check_against(self.open_witness(), &Origin::of(backup)?, backup, scratch)? {
+    pub(super) fn check_without_replay(
+        &self,
+        backup: &Store<Lmdb>,
+        target: i64,
+        scratch: &Path,
+    ) -> Result<(), ToolError> {
+        let witness = self.open_witness();
+        let is_compacted =
+            witness.as_ref().is_ok_and(|it| it.store.compacted().is_ok_and(|revision| target < revision));
+        let doubt = self.check_against(witness, &Origin::of(backup)?, backup, scratch)?;
+        if let Some(doubt) = doubt.or_else(|| is_compacted.then(|| COMPACTED.to_owned())) {
             eprint_line(format!(
                 "Note: the backup has that revision, so {} is not replayed. No store confirms that they have the same history ({doubt})",
                 self.wal_dir.display()
@@ -173,7 +184,7 @@ impl WalReplay {
         Ok(match compare(&witness.store, backup, &copy)? {
             // A key may differ at the target, and have been overwritten since.
             Verdict::Agrees if replayed.current() < witness.store.compacted()? => {
-                Verdict::Unknown("the member's store is compacted past the target".to_owned())
+                Verdict::Unknown(COMPACTED.to_owned())
             }
             verdict => verdict,
         })
