@@ -21,8 +21,8 @@ use super::keys::Keys;
 use super::link::{Link, WatchStream};
 use super::lister::Lister;
 use crate::random::{chance, pick, rng_for};
-use crate::record::WatcherHistory;
 use crate::record::timeline::TraceEvent;
+use crate::record::{WatchRecorder, WatcherHistory};
 
 /// How long a stream may be idle before the client requests progress.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -74,9 +74,9 @@ struct StreamState {
     awaiting_id: VecDeque<i64>,
     /// Number of invalid requests that await their rejection.
     invalid_in_flight: u64,
-    /// Record indexes of canceled watchers, by watch ID. The oracle also checks responses that arrive after a cancel
-    /// request.
-    canceled_records: BTreeMap<i64, usize>,
+    /// Canceled watchers, by watch ID. The oracles also need the responses that arrive after a cancel request, which
+    /// may include the creation response.
+    canceled: BTreeMap<i64, Subscription>,
 }
 
 /// A watcher that the client recreates on each new stream.
@@ -97,6 +97,16 @@ impl Subscription {
     /// Whether the member assigns the watch ID.
     const fn has_auto_id(&self) -> bool {
         self.request.watch_id == 0
+    }
+
+    /// Records a response. The creation response starts the record.
+    fn record_response(&mut self, client: u64, response: &pb::WatchResponse, watches: &WatchRecorder) {
+        if let Some(record) = self.record {
+            watches.add(record, response);
+        } else {
+            assert!(response.created, "a watcher's first response confirms its creation: {response:?}");
+            self.record = Some(watches.begin(WatcherHistory::new(client, self.request.clone(), response)));
+        }
     }
 }
 
@@ -286,9 +296,13 @@ impl Watcher {
     fn cancel(&mut self, local_id: i64) {
         let subscription = self.subscriptions.remove(&local_id).expect("the subscription exists");
         let id = subscription.id.expect("a canceled watcher has a watch ID");
-        if let Some(record) = subscription.record {
-            self.stream_state.canceled_records.insert(id, record);
+        if subscription.record.is_none() {
+            let client = self.client;
+            self.context.trace.log_values(&[client, id.cast_unsigned()], || {
+                format!("watcher {client}, {id} is canceled before its creation response")
+            });
         }
+        self.stream_state.canceled.insert(id, subscription);
         self.stream_state.pending.push(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: id }));
     }
 
@@ -425,23 +439,13 @@ impl Watcher {
             return;
         }
         let Some(local_id) = self.resolve_local_id(response) else {
-            if let Some(record) = self.stream_state.canceled_records.get(&id) {
-                self.context.watches.add(*record, response);
-            }
+            let subscription = self.stream_state.canceled.get_mut(&id).expect("every response has a known watch ID");
+            subscription.record_response(client, response, &self.context.watches);
             return;
         };
         let subscription = self.subscriptions.get_mut(&local_id).expect("the subscription was just looked up");
-        match subscription.record {
-            None if response.created => {
-                let watched = WatcherHistory::new(client, subscription.request.clone(), response);
-                subscription.record = Some(self.context.watches.begin(watched));
-            }
-            None => {}
-            Some(record) => {
-                self.context.watches.add(record, response);
-                self.last_seen.events_at = if events.is_empty() { self.last_seen.events_at } else { Instant::now() };
-            }
-        }
+        subscription.record_response(client, response, &self.context.watches);
+        self.last_seen.events_at = if events.is_empty() { self.last_seen.events_at } else { Instant::now() };
         if response.canceled && response.compact_revision > 0 {
             // The events were compacted. Start a new watcher at the compaction revision, or relist.
             let request =

@@ -24,8 +24,12 @@ fn reach(kind: Kind, marks: &[Mark], is_suitable: fn(&Options) -> bool) {
 /// Runs one swarm seed, for a case that is too rare to search for. Its trace must have `events`, in order. If a
 /// change moves the run away from them, try other values of the override `dice`: it keeps the seed's options.
 fn replay(seed: &str, overrides: &str, events: &[&str]) {
+    replay_kind(Kind::Swarm, seed, overrides, events);
+}
+
+fn replay_kind(kind: Kind, seed: &str, overrides: &str, events: &[&str]) {
     let output = std::process::Command::new(env!("CARGO_BIN_EXE_detcd-sim"))
-        .args(["--kind", "swarm", "--seed", seed, "--count", "1", "--trace", "--overrides", overrides])
+        .args(["--kind", kind.name(), "--seed", seed, "--count", "1", "--trace", "--overrides", overrides])
         .output()
         .unwrap();
     let trace = String::from_utf8_lossy(&output.stdout);
@@ -199,4 +203,11 @@ fn bootstrap_restarts_after_a_scale_up_and_a_lost_volume() {
 fn halted_leader_does_not_wait_for_a_dead_transferee() {
     let events = ["m0 crash: PowerCut", "member 1 leads", "m1 store fault", "member 2 leads", "m1 news: Restarting"];
     replay("132870949013733", "calm=2,cuts,weather,power-cuts,rot,trouble=12", &events);
+}
+
+/// A watcher is canceled before its creation response, and its catch-up fills the stream. The oracles must see its
+/// responses, because they explain the latency of the stream's other watchers.
+#[test]
+fn watcher_canceled_before_its_creation_is_recorded() {
+    replay_kind(Kind::Server, "125060063872237", "streams", &["is canceled before its creation response"]);
 }
