@@ -189,6 +189,12 @@ def current_commit() -> str:
     return output_of("git", "log", "-1", "--format=%h", "--abbrev=8", "--", *CODE) + suffix
 
 
+def install(program: Path, destination: Path) -> None:
+    """Replaces the file: an earlier copy cannot be overwritten while someone repeats a failure with it."""
+    destination.unlink(missing_ok=True)
+    shutil.copy(program, destination)
+
+
 def build(directory: Path, tracks: list[str], profile: str) -> dict[str, list[str]]:
     """Copies the programs, so that later edits and builds do not change a running campaign. Returns its plan."""
     plan = {"swarm": ["swarm"], "liveness": ["liveness"], "kinds": KINDS, "scenarios": list(SCENARIOS)[1:]}
@@ -199,13 +205,13 @@ def build(directory: Path, tracks: list[str], profile: str) -> dict[str, list[st
         plan["fuzz"] = sorted(path.stem for path in Path("fuzz/fuzz_targets").iterdir())
         (directory / "fuzzers").mkdir(exist_ok=True)
         for name in plan["fuzz"]:
-            shutil.copy(next(Path("fuzz/target").glob(f"*/release/{name}")), directory / "fuzzers")
+            install(next(Path("fuzz/target").glob(f"*/release/{name}")), directory / "fuzzers" / name)
     if tracks != ["fuzz"]:
         cargo = "cargo build -p detcd-sim --bins --test scenarios --target-dir target/sim --message-format json-render-diagnostics"
         messages = output_of("env", "RUSTFLAGS=--cfg madsim --cfg mutants", *cargo.split(), "--profile", profile)
         for message in map(json.loads, messages.splitlines()):
             if message.get("executable"):
-                shutil.copy(message["executable"], directory / message["target"]["name"])
+                install(Path(message["executable"]), directory / message["target"]["name"])
         lists = {kind: output_of(str(directory / "detcd-sim"), "--kind", kind, "--list-mutants") for kind in KINDS if kind != "server"}
         plan["mutants"] = [f"{kind}.{name}" for kind, names in lists.items() for name in names.split()] + SCRIPTED
     return {track: plan[track] for track in tracks}

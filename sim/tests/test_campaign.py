@@ -10,7 +10,7 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
-from campaign import JOB_TIMEOUT_SECONDS, Campaign, output_of, read_ledger, run, seconds
+from campaign import JOB_TIMEOUT_SECONDS, Campaign, install, output_of, read_ledger, run, seconds
 
 
 def play(campaign, jobs, status, output):
@@ -44,6 +44,17 @@ class CampaignTest(unittest.TestCase):
             fuzzer.chmod(0o700)
             status = subprocess.call(["fuzz/run.sh", "wal", "1"], env={**os.environ, "FUZZERS": name, "TMPDIR": name})
             self.assertEqual((status, os.listdir(name)), (77, ["wal"]))
+
+    def test_program_is_replaced_while_its_earlier_copy_runs(self):
+        with tempfile.TemporaryDirectory() as name:
+            program = Path(name, "sleep")
+            install(Path(shutil.which("sleep")), program)
+            with subprocess.Popen([program, "60"]) as running:
+                try:
+                    install(Path(shutil.which("true")), program)
+                finally:
+                    running.kill()
+            self.assertEqual(program.read_bytes(), Path(shutil.which("true")).read_bytes())
 
     def test_mutant_is_searched_until_it_is_found_or_missed(self):
         found = play(Campaign({"mutants": ["engine.Bug"]}, []), 9, 0, "| `Bug` | x | 7 | Watch |\n1 found, 0 missed")
