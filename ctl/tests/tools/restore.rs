@@ -49,6 +49,27 @@ fn restore_preserves_all_but_membership_for_every_version() {
 }
 
 #[test]
+fn restore_warns_if_old_members_could_join_the_new_cluster() {
+    let (root, source) = (tempfile::tempdir().unwrap(), golden_backup("etcd/auth"));
+    let cluster = "--initial-cluster=default=http://localhost:2380,b=http://localhost:2381";
+    // The backup of a cluster with the IDs that these flags derive.
+    assert_eq!(restore(root.path(), &source, cluster).0, 0);
+    let backup = fs::read(root.path().join("d/member/snap/db")).unwrap();
+    fs::remove_dir_all(root.path().join("d")).unwrap();
+    assert_eq!(restore(root.path(), &source, "").0, 0);
+    let standalone = fs::read(root.path().join("d/member/snap/db")).unwrap();
+    for (backup, flags, warns) in [
+        (&backup, cluster.to_owned(), true),
+        (&backup, format!("{cluster} --initial-cluster-token=new"), false),
+        (&standalone, String::new(), false),
+    ] {
+        fs::remove_dir_all(root.path().join("d")).unwrap();
+        let (code, stderr) = restore(root.path(), backup, &format!("--skip-hash-check {flags}"));
+        assert_eq!((code, stderr.contains("new --initial-cluster-token")), (0, warns), "{flags}: {stderr}");
+    }
+}
+
+#[test]
 fn rejected_restore_reports_its_cause_and_leaves_nothing() {
     let intact = golden_backup("etcd/auth");
     let mut flipped = intact.clone();
