@@ -54,12 +54,23 @@ impl History {
         if path.file_name().is_some_and(detcd_io::boot::volume::is_set_aside) {
             eprint_line("Note: the last writes may be only in the WAL; to see them, restore this directory first");
         }
-        if let compacted @ 1.. = source.compacted()? {
+        let compacted = source.compacted()?;
+        if compacted > 0 {
             eprint_line(format!("Note: the history before revision {compacted} is compacted"));
         }
         print_result.unwrap_or_else(|| {
-            Err(Exit::ERROR.with_message(format!("{} has no revision of {}", path.display(), text::quoted(&self.key.0))).hint("try --prefix; the last writes of a killed member are only in its WAL, so restore its directory first"))
+            let message = format!("{} has no revision of {}", path.display(), text::quoted(&self.key.0));
+            Err(Exit::ERROR.with_message(message).hint(self.hint_without_match(compacted > 0)))
         })
+    }
+
+    fn hint_without_match(&self, is_compacted: bool) -> String {
+        let hints = [
+            (!self.prefix).then_some("try --prefix"),
+            Some("the last writes of a killed member are only in its WAL, so restore its directory first"),
+            is_compacted.then_some("for a compacted key, restore an older backup with --from-data-dir and --to-time"),
+        ];
+        Vec::from_iter(hints.into_iter().flatten()).join("; ")
     }
 
     fn print(&self, printer: Printer, kind: RowKind, kv: &KeyValue, time: Option<String>) -> Outcome {

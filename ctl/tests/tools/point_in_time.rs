@@ -11,6 +11,7 @@ fn backup_plus_wal_restores_a_compacted_revision() {
     let time = member.run("date -Ins; sleep 0.01");
     member.run("detcdctl del '' --prefix; detcdctl put z 9; detcdctl compaction 6 --physical");
     member.kill();
+    member.assert_fails("detcdutl history a d --prefix", 1, "--from-data-dir and --to-time");
     member.assert_fails("detcdutl restore d --to-revision 4", 1, "compacted up to revision 6");
     member.assert_fails("detcdutl restore b --to-revision 4", 1, "ends at revision 2");
     member.assert_fails("detcdutl restore b --to-revision 7 --from-data-dir d", 1, "ends at revision 6");

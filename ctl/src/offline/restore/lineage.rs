@@ -156,7 +156,7 @@ impl WalReplay {
             );
         }
         eprint_line(format!(
-            "Note: no store confirms the replay of {} ({doubt}). If the cluster was restored or bootstrapped since the backup, the result mixes two histories: {REMEDY}",
+            "Note: no store confirms the replay of {} ({doubt}). That matters only if the cluster was restored or bootstrapped since the backup. The result then mixes two histories: {REMEDY}",
             self.wal_dir.display()
         ));
         Ok(())
