@@ -1,6 +1,7 @@
 package soak
 
 import (
+	"maps"
 	"os"
 	"os/exec"
 	"strings"
@@ -13,6 +14,15 @@ func TestFaultsAreSeparatedByCommasOrSpaces(t *testing.T) {
 		if err != nil || len(selected) != 2 || selected[0].name != "kill" || selected[1].name != "pause" {
 			t.Errorf("%q selects %d faults: %v", list, len(selected), err)
 		}
+	}
+}
+
+func TestSummaryHasSelectedFaultsThatWereNotInjected(t *testing.T) {
+	selected, _ := selectFaults("kill,pause", false)
+	r := &run{counts: initialCounts(selected)}
+	r.count(selected[0].counter())
+	if want := map[string]int{"faults: kill": 1, "faults: pause": 0}; !maps.Equal(r.currentCounts(), want) {
+		t.Errorf("got %v, want %v", r.currentCounts(), want)
 	}
 }
 

@@ -145,8 +145,10 @@ func (r *run) inject(planned plannedFault) {
 		r.fail("failed to inject %s: %w", i.label, err)
 	}
 	i.note("ends")
-	r.count("faults: " + planned.name)
+	r.count(planned.counter())
 }
+
+func (f fault) counter() string { return "faults: " + f.name }
 
 // claim reserves the resources of the servers. It returns nil if one is taken.
 func (r *run) claim(servers []*server, resources string) (release func()) {

@@ -97,7 +97,7 @@ func Run(ctx context.Context, options Options, dir string) error {
 	defer timeline.Close()
 	r := &run{
 		Options: options, dir: dir, timeline: io.MultiWriter(timeline, os.Stdout),
-		counts: map[string]int{}, claims: map[string]bool{},
+		counts: initialCounts(faults), claims: map[string]bool{},
 	}
 	r.ctx, r.cancel = context.WithCancelCause(ctx)
 	r.history = history.New(r.check)
@@ -115,6 +115,15 @@ func Run(ctx context.Context, options Options, dir string) error {
 		fmt.Fprintf(r.timeline, "%9d %s\n", r.counts[name], name)
 	}
 	return err
+}
+
+// initialCounts makes the summary list a selected fault even if no round injects it.
+func initialCounts(faults []fault) map[string]int {
+	counts := map[string]int{}
+	for _, f := range faults {
+		counts[f.counter()] = 0
+	}
+	return counts
 }
 
 func (r *run) runRounds(faults []fault) {
