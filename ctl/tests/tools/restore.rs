@@ -9,6 +9,7 @@ use std::process::Command;
 use sha2::{Digest as _, Sha256};
 
 use crate::golden::{golden, rows};
+use crate::member::Member;
 
 /// Restores `backup` into the directory `d`. Returns the exit code and stderr.
 fn restore(root: &Path, backup: &[u8], flags: &str) -> (i32, String) {
@@ -121,4 +122,15 @@ fn restore_keeps_an_empty_wal_dir_which_may_be_a_mount_point() {
     fs::remove_dir_all(root.path().join("d")).unwrap();
     let (code, stderr) = restore(root.path(), &backup, "--wal-dir=w");
     assert!(code == 1 && stderr.contains("wal-dir exists"), "{stderr}");
+}
+
+#[test]
+fn corrupt_member_row_does_not_block_the_restore_that_replaces_it() {
+    let mut member = Member::new();
+    member.run("detcdctl put k intact");
+    member.stop();
+    member.run("LC_ALL=C sed s/peerURLs/PeerURLs/g d/member/lmdb/data.mdb >b; ! cmp -s b d/member/lmdb/data.mdb");
+    member.run("detcdutl snapshot restore b --skip-hash-check --data-dir r");
+    member.start("--data-dir r");
+    assert_eq!(member.run("detcdctl get k --print-value-only").trim(), "intact");
 }

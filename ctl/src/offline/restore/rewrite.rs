@@ -45,7 +45,7 @@ pub(super) fn write_database(
             Some(Bucket::Key) => (revision, needed_leases) = copy_keys(source, restore, &mut copy)?,
             Some(Bucket::Lease) => copy.copy_bucket(name, lease_edits(source, std::mem::take(&mut needed_leases))?)?,
             Some(Bucket::Members) => {
-                warn_of_reused_ids(source, restore)?;
+                warn_of_reused_ids(source, restore);
                 let initial_members = restore.cluster.initial_members.iter();
                 copy.begin_bucket(name);
                 copy.write_rows(
@@ -67,20 +67,20 @@ pub(super) fn write_database(
 
 /// IDs derive from the flags, as in etcd. With the old cluster's flags, the new one accepts an old member, whose longer
 /// log can win an election. A backup lacks the cluster ID, so the member IDs stand in for it.
-fn warn_of_reused_ids(source: &Source, restore: &Restore) -> Result<(), Fault> {
+fn warn_of_reused_ids(source: &Source, restore: &Restore) {
     let new_members = &restore.cluster.initial_members;
     let (mut old_members, mut is_reused) = (0, false);
-    source.scan(Bucket::Members.name(), &mut |key, _| {
+    // The restore replaces these rows, so a corrupt one must not stop it.
+    let _ = source.scan(Bucket::Members.name(), &mut |key, _| {
         old_members += 1;
         is_reused |= new_members.iter().any(|member| buckets::member_key(member.id) == key);
         Ok(())
-    })?;
+    });
     if is_reused && old_members > 1 {
         eprint_line(
             "Warning: the new cluster reuses the old one's member IDs. A member that starts on its old data directory may join it and corrupt it. Move those directories away, or restore all members with a new --initial-cluster-token",
         );
     }
-    Ok(())
 }
 
 /// Copies the key history and, as etcd does, appends an empty row `bump` revisions later. Returns the last revision
