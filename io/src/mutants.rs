@@ -34,6 +34,14 @@ pub enum Mutant {
     RepairKeepsShortLog,
     /// A member with a corrupt WAL returns with any peer's store, without waiting for a new entry to commit.
     WalRepairWithoutBarrier,
+    /// A repair takes the store of any peer with this cluster's ID.
+    RepairFromAnyHistory,
+    /// A snapshot is installed although it lists a member that this one has removed.
+    SnapshotFromAnyHistory,
+    /// A forced member follows a leader that its cluster has never added.
+    UnknownLeaderFollowed,
+    /// A forced member talks to the old members until it has applied their removal again.
+    ForcedOutForgottenInReplay,
     /// The data of a removed member is deleted.
     SetAsideDataDeleted,
     /// Apply waits for the local sync.
@@ -146,6 +154,18 @@ pub enum Mutant {
     AttachmentKept,
     /// A revocation is proposed in any term, regardless of which member is the leader (etcd issue 15247).
     RevokedInAnyTerm,
+    /// An expiry or a checkpoint is appended behind a revocation and a new grant of its lease ID.
+    ReusedLeaseIdUnchecked,
+    /// A renewal is acknowledged although it has waited for an earlier one of its stream.
+    QueuedRenewalNotRepeated,
+    /// A renewal is acknowledged although it has waited for a slow quorum.
+    ConfirmedRenewalNotRepeated,
+    /// The periodic lease checkpoint is written although a member runs etcd.
+    CheckpointBesideEtcd,
+    /// Stored lease checkpoints are kept when a member starts to run etcd.
+    CheckpointKeptBesideEtcd,
+    /// A member lists its leases without a read barrier.
+    LeaseListWithoutBarrier,
     /// Synced watchers get no events while any watcher is unsynced.
     FollowersWait,
     /// A catch-up step reads everything that the first unsynced watcher is missing (etcd issue 22264).
@@ -154,6 +174,16 @@ pub enum Mutant {
     TokensKept,
     /// A waiter acquires a lock as soon as any one earlier waiter is gone.
     TurnAfterOne,
+    /// A lock call is granted a key that an earlier call of the same lease may still delete.
+    SharedKeyNotClaimed,
+    /// A lock call that ends before its first write is applied leaves its key.
+    LateKeyKept,
+    /// A leader appends a membership change that was checked against an earlier configuration.
+    OutdatedChangeAppended,
+    /// A transaction without operations is served from the local state.
+    CompareOnlyTxnLocal,
+    /// An administrator's proposal is authorized against the local state.
+    AdminWithoutBarrier,
     /// A proposal that was held during a leadership transfer is forwarded twice.
     HeldProposalSentTwice,
 }

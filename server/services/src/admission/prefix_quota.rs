@@ -18,6 +18,7 @@ use detcd_io::clock::Instant;
 use detcd_io::codec::quota;
 use detcd_io::fault::Fault;
 use detcd_io::handle::ProposeError;
+use detcd_io::marks::Mark;
 use detcd_io::stats::slow::excerpt;
 use detcd_io::store::Store;
 use detcd_io::store::backend::Backend;
@@ -131,6 +132,7 @@ impl<'a, B: Backend> PrefixQuotas<'a, B> {
     }
 
     async fn reject_over_quota(&self, caller: &Caller, exceeded: &Exceeded) -> Status {
+        Mark::PrefixQuotaExceeded.hit();
         let (Admission { started, log_limiter, .. }, resource) = (self.member.admission(), exceeded.resource.name());
         if log_limiter.lock().expect("a panic aborts the process").should_log((exceeded.prefix.clone(), resource)) {
             let hint = "check usage with detcdctl quota list; raise the limit with detcdctl quota set";

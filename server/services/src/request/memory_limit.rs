@@ -1,6 +1,7 @@
 //! Refusals near the memory limit of the process.
 
 use detcd_core::memory::pressure::{Level, Refusal};
+use detcd_io::marks::Mark;
 use detcd_io::memory::process;
 use tonic::Status;
 
@@ -10,6 +11,7 @@ pub(crate) fn check_growth() -> Result<(), Status> {
 }
 
 pub(crate) fn status(refusal: Refusal) -> Status {
+    Mark::RefusedNearMemoryLimit.hit();
     let remedy = match refusal {
         Refusal::Growth => "delete keys or leases and compact".to_owned(),
         Refusal::NeedsCompaction => "compact before you delete more keys".to_owned(),
