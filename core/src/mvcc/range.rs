@@ -4,10 +4,7 @@
 //! key order, each selected key is a result immediately. In any other order, candidates are kept sorted (`sort`), at
 //! most as many as the limit.
 //!
-//! Some of etcd's rules are surprising:
-//! - The count ignores the limit and the filters.
-//! - Sort order NONE with a target other than the key takes the first keys in key order and sorts only those.
-//! - A keys-only response that is not sorted by value is served from the index, so it carries no lease.
+//! As in etcd, the count ignores the limit and the filters.
 //!
 //! Invariant: all steps read at the same revision. A compaction that removes rows under the read fails it with
 //! `Compacted`.
@@ -75,7 +72,7 @@ struct Options {
     sort: Option<Sort>,
     filters: Filters,
     values: Values,
-    /// Whether selection can stop at the limit, because no sort order was requested.
+    /// Whether selection can stop at the limit, because the keys are wanted in index order.
     stops_at_limit: bool,
 }
 
@@ -90,8 +87,8 @@ struct Filters {
 /// When rows are read.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 enum Values {
-    /// Never: the index has all the requested fields.
-    Never,
+    /// Only for the lease of a result that has changed since the read's revision. The response omits the values.
+    Omitted,
     /// Only for the final results.
     Results,
     /// For every candidate, because the sort target is the value.
@@ -128,6 +125,14 @@ impl Budget {
         let row = view.row_of(key, at)?;
         self.bytes = self.bytes.saturating_sub(row.value.len());
         Ok(row)
+    }
+
+    fn read_lease<V: View>(&mut self, view: &V, key: &[u8], at: Revision) -> Result<LeaseId, V::Fault> {
+        if let Some(lease) = view.known_lease(key, at) {
+            return Ok(lease);
+        }
+        self.spend(ROW_COST);
+        Ok(self.read_row(view, key, at)?.lease)
     }
 }
 
@@ -237,11 +242,10 @@ impl RangeRead {
         self.after = chunk.resume;
         let mut keys = chunk.keys.into_iter();
         while let Some(key) = keys.next() {
-            // A step that reads no rows is never cut short, and this clone would be much of its cost.
-            let last_key = (self.options.values != Values::Never).then(|| key.key.clone());
+            let last_key = key.key.clone();
             self.visit_key(view, key, budget)?;
             if budget.bytes == 0 && keys.len() != 0 {
-                self.after = last_key;
+                self.after = Some(last_key);
                 break;
             }
         }
@@ -313,10 +317,13 @@ impl RangeRead {
     /// Turns a candidate into a result, reading its row if necessary.
     fn add_result<V: View>(&mut self, view: &V, candidate: Candidate, budget: &mut Budget) -> Result<(), V::Fault> {
         budget.spend(self.options.result_cost());
-        let Candidate { key: KeyAt { key, metadata }, value, lease } = candidate;
+        let Candidate { key: KeyAt { key, metadata }, value, mut lease } = candidate;
         let kv = match self.options.values {
             Values::Results => budget.read_row(view, &key, metadata.modified)?,
-            Values::Never | Values::Candidates | Values::CandidatesThenDropped => {
+            Values::Omitted | Values::Candidates | Values::CandidatesThenDropped => {
+                if self.options.values == Values::Omitted {
+                    lease = budget.read_lease(view, &key, metadata.modified)?;
+                }
                 let created = metadata.created;
                 let modified = metadata.modified.main;
                 let version = metadata.version;
@@ -358,7 +365,7 @@ impl Options {
         };
         let by_value = sort_target == SortTarget::Value;
         let values = match (request.keys_only, by_value) {
-            (true, false) => Values::Never,
+            (true, false) => Values::Omitted,
             (true, true) => Values::CandidatesThenDropped,
             (false, true) => Values::Candidates,
             (false, false) => Values::Results,
@@ -373,7 +380,7 @@ impl Options {
         match (self.sort, self.values) {
             (None, _) => self.result_cost(),
             (Some(_), Values::Candidates | Values::CandidatesThenDropped) => SORT_COST + ROW_COST,
-            (Some(_), Values::Never | Values::Results) => SORT_COST,
+            (Some(_), Values::Omitted | Values::Results) => SORT_COST,
         }
     }
 
@@ -382,8 +389,7 @@ impl Options {
         if self.values == Values::Results { ROW_COST } else { 1 }
     }
 
-    /// The number of candidates after which selection stops: the limit plus one, if no sort order was requested. Only
-    /// these are sorted.
+    /// The number of candidates after which selection stops: the limit plus one, if the keys are wanted in index order.
     fn candidates_max(&self) -> Option<usize> {
         if self.stops_at_limit { self.limit.map(|limit| limit.saturating_add(1)) } else { None }
     }

@@ -12,8 +12,8 @@ use super::key_range::KeyRange;
 use super::range::{Progress, resolve};
 use super::validate;
 use super::view::{KeyAt, KeyValue, ReadPoint, Scan, View};
-use crate::command::{RangeRequest, SortTarget};
-use crate::ids::{LeaseId, Revision};
+use crate::command::RangeRequest;
+use crate::ids::Revision;
 use crate::reply::Rejected;
 
 /// A streaming range read in progress.
@@ -22,8 +22,7 @@ pub struct StreamRead {
     range: KeyRange,
     at: Revision,
     revision: i64,
-    values: Values,
-    sort_target: SortTarget,
+    keys_only: bool,
     /// The number of results that the limit still allows.
     remaining: usize,
     stage: Stage,
@@ -31,7 +30,7 @@ pub struct StreamRead {
     after: Option<Bytes>,
     selected: Vec<KeyAt>,
     kvs: Vec<KeyValue>,
-    /// The total size of the values in `kvs`.
+    /// The total size of the values that were read for `kvs`.
     bytes: usize,
     count: i64,
 }
@@ -53,14 +52,6 @@ pub struct StreamEnd {
     pub more: bool,
     /// The number of keys in the range, ignoring the limit.
     pub count: i64,
-}
-
-#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
-enum Values {
-    Read,
-    /// Read only to sort by them.
-    SortedBy,
-    Omitted,
 }
 
 /// A chunk ends at this many value bytes, regardless of its key count. The key count is estimated from earlier values,
@@ -92,17 +83,15 @@ impl StreamRead {
     /// limit.
     pub fn new(request: &RangeRequest, point: &ReadPoint) -> Result<Self, Rejected> {
         validate::range_stream(request)?;
+        if !validate::in_key_order(request) {
+            return Err(Rejected::StreamSort);
+        }
         let at = resolve(request.revision, point)?;
         Ok(Self {
             range: KeyRange::parse(&request.key, &request.range_end),
             at,
             revision: point.revision,
-            values: match (request.keys_only, request.sort_target) {
-                (false, _) => Values::Read,
-                (true, SortTarget::Value) => Values::SortedBy,
-                (true, _) => Values::Omitted,
-            },
-            sort_target: request.sort_target,
+            keys_only: request.keys_only,
             remaining: if request.limit > 0 {
                 usize::try_from(request.limit).unwrap_or(usize::MAX)
             } else {
@@ -187,18 +176,23 @@ impl StreamRead {
         while self.kvs.len() < self.selected.len() && self.bytes < CHUNK_BYTES_MAX && *budget > 0 {
             *budget -= 1;
             let KeyAt { key, metadata } = &self.selected[self.kvs.len()];
-            self.kvs.push(match self.values {
-                Values::Read | Values::SortedBy => view.row_of(key, metadata.modified)?,
-                Values::Omitted => KeyValue {
+            let known_lease = if self.keys_only { view.known_lease(key, metadata.modified) } else { None };
+            let mut kv = match known_lease {
+                Some(lease) => KeyValue {
                     key: key.clone(),
                     created: metadata.created,
                     modified: metadata.modified.main,
                     version: metadata.version,
                     value: Bytes::new(),
-                    lease: LeaseId(0),
+                    lease,
                 },
-            });
-            self.bytes += self.kvs.last().map_or(0, |kv| kv.value.len());
+                None => view.row_of(key, metadata.modified)?,
+            };
+            self.bytes += kv.value.len();
+            if self.keys_only {
+                kv.value = Bytes::new();
+            }
+            self.kvs.push(kv);
         }
         Ok(self.kvs.len() == self.selected.len() || CHUNK_BYTES_MAX <= self.bytes)
     }
@@ -225,18 +219,7 @@ impl StreamRead {
     }
 
     fn take_chunk(&mut self) -> StreamChunk {
-        let mut kvs = core::mem::take(&mut self.kvs);
-        // etcd applies a sort target without a sort order to each chunk. Ties stay in key order.
-        match self.sort_target {
-            SortTarget::Key | SortTarget::Unknown(_) => {}
-            SortTarget::Version => kvs.sort_by_key(|kv| kv.version),
-            SortTarget::Create => kvs.sort_by_key(|kv| kv.created),
-            SortTarget::Mod => kvs.sort_by_key(|kv| kv.modified),
-            SortTarget::Value => kvs.sort_by(|left, right| left.value.cmp(&right.value)),
-        }
-        if self.values == Values::SortedBy {
-            kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
-        }
+        let kvs = core::mem::take(&mut self.kvs);
         self.selected.clear();
         self.bytes = 0;
         self.remaining -= kvs.len();

@@ -30,10 +30,11 @@ pub(super) const fn sort(request: &RangeRequest) -> Result<(), Rejected> {
     }
 }
 
-/// Validates a streaming range request, which supports only key order and no filters.
+/// Validates a streaming range request, which supports neither a custom sort order nor filters.
 pub fn range_stream(request: &RangeRequest) -> Result<(), Rejected> {
     range(request)?;
-    if !in_key_order(request) {
+    // As in etcd, a sort target is accepted as long as the request names no order.
+    if !in_key_order(request) && request.sort_order != SortOrder::None {
         return Err(Rejected::StreamSort);
     }
     let filters =
@@ -41,10 +42,9 @@ pub fn range_stream(request: &RangeRequest) -> Result<(), Rejected> {
     if filters == [0; 4] { Ok(()) } else { Err(Rejected::StreamFilter) }
 }
 
-/// Whether index order suffices: no sort order was requested, or ascending by key.
+/// Whether the request asks for ascending order by key, which is the order of the index.
 pub(super) fn in_key_order(request: &RangeRequest) -> bool {
-    request.sort_order == SortOrder::None
-        || (request.sort_target == SortTarget::Key && request.sort_order == SortOrder::Ascend)
+    request.sort_target == SortTarget::Key && matches!(request.sort_order, SortOrder::None | SortOrder::Ascend)
 }
 
 /// Validates a put request.
@@ -72,6 +72,36 @@ pub fn txn(request: &TxnRequest, ops_max: usize) -> Result<(), Rejected> {
     txn_keys(&request.success)?;
     txn_keys(&request.failure)?;
     Ok(())
+}
+
+/// Rejects a transaction that could delete an open-ended range, and then put one of its keys with `ignore_value` or
+/// `ignore_lease`. Apply rejects it too, but its entry would crash every etcd member, and again at each restart.
+pub fn txn_keeps_no_deleted_key(request: &TxnRequest) -> Result<(), Rejected> {
+    first_deleted_key(request, None).map(drop)
+}
+
+/// The lowest key from which open-ended deletes may have deleted everything once the transaction has run. `before` is
+/// that key when it starts.
+fn first_deleted_key<'a>(request: &'a TxnRequest, before: Option<&'a Bytes>) -> Result<Option<&'a Bytes>, Rejected> {
+    let lowest = |left: Option<&'a Bytes>, right: Option<&'a Bytes>| left.into_iter().chain(right).min();
+    let mut after = before;
+    for branch in [&request.success, &request.failure] {
+        let mut first = before;
+        for op in branch {
+            match op {
+                Op::DeleteRange(delete) if delete.range_end[..] == [0] => first = lowest(first, Some(&delete.key)),
+                Op::Put(put) if put.ignore_value || put.ignore_lease => {
+                    if first.is_some_and(|first| *first <= put.key) {
+                        return Err(Rejected::KeyNotFound);
+                    }
+                }
+                Op::Txn(inner) => first = first_deleted_key(inner, first)?,
+                Op::DeleteRange(_) | Op::Put(_) | Op::Range(_) | Op::Empty => {}
+            }
+        }
+        after = lowest(after, first);
+    }
+    Ok(after)
 }
 
 fn txn_requests(request: &TxnRequest, ops_max: usize) -> Result<(), Rejected> {

@@ -56,6 +56,11 @@ pub trait View {
         self.row(at)
     }
 
+    /// The lease of the row of `key` that was written at `modified`, if the view knows it without reading that row.
+    fn known_lease(&self, _key: &[u8], _modified: Revision) -> Option<LeaseId> {
+        None
+    }
+
     /// The lease with this ID, if it exists.
     fn lease(&self, id: LeaseId) -> Option<LeaseRow>;
 

@@ -386,10 +386,15 @@ impl TxnRequest {
         self.success.iter().chain(&self.failure).all(|op| matches!(op, Op::Range(_)))
     }
 
-    /// Whether the transaction is read-only and all ranges in both branches are serializable.
+    /// Whether the transaction may be served from stale state, because it is read-only and all its ranges are
+    /// serializable. A transaction with compares and no range has not asked for that, although etcd assumes it.
     #[must_use]
     pub fn is_serializable(&self) -> bool {
-        self.success.iter().chain(&self.failure).all(|op| matches!(op, Op::Range(range) if range.serializable))
+        let mut ops = self.success.iter().chain(&self.failure).peekable();
+        if ops.peek().is_none() {
+            return self.compare.is_empty();
+        }
+        ops.all(|op| matches!(op, Op::Range(range) if range.serializable))
     }
 
     /// The operations that run for this result of the compares.

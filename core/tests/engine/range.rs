@@ -67,14 +67,17 @@ fn stream(store: &Store, request: &RangeRequest, chunks: &[usize], budgets: &[us
 /// Range requests, most of which are valid for a stream.
 fn any_stream() -> impl Strategy<Value = RangeRequest> {
     let limit = prop_oneof![2 => Just(0i64), 1 => Just(-1i64), 5 => 1..5i64];
-    let accepted = (any_range(), limit, 0..5i32).prop_map(|(request, limit, target)| RangeRequest {
-        limit,
-        revision: request.revision,
-        keys_only: request.keys_only,
-        count_only: request.count_only,
-        sort_target: SortTarget::from_number(target),
-        ..range_of(&request)
-    });
+    let accepted =
+        (any_range(), limit, prop_oneof![4 => Just(0), 1 => 1..5i32]).prop_map(|(request, limit, target)| {
+            RangeRequest {
+                limit,
+                revision: request.revision,
+                keys_only: request.keys_only,
+                count_only: request.count_only,
+                sort_target: SortTarget::from_number(target),
+                ..range_of(&request)
+            }
+        });
     prop_oneof![4 => accepted, 1 => any_range()]
 }
 
@@ -114,22 +117,15 @@ proptest! {
         let is_key_order = request.sort_order == SortOrder::None
             || (request.sort_order == SortOrder::Ascend && request.sort_target == SortTarget::Key);
         let streamed = stream(&store, &request, &chunks, &budgets);
+        let has_filter = filters.iter().any(|filter| **filter != 0) || request.max_create_revision != 0;
         if !is_key_order {
             prop_assert_eq!(streamed, Err(Rejected::StreamSort));
-        } else if filters.iter().any(|filter| **filter != 0) || request.max_create_revision != 0 {
+        } else if has_filter {
             prop_assert_eq!(streamed, Err(Rejected::StreamFilter));
+        } else if request.sort_target != SortTarget::Key {
+            prop_assert_eq!(streamed, Err(Rejected::StreamSort), "the service sorts these with a range read");
         } else {
-            // A sort target orders each chunk, but does not decide which keys are returned.
-            let by_key = history.range(&RangeRequest { sort_target: SortTarget::Key, ..request.clone() });
-            if request.sort_target == SortTarget::Key {
-                prop_assert_eq!(streamed, by_key);
-            } else {
-                let keys = |mut reply: RangeReply| {
-                    reply.kvs.sort_by(|left, right| left.key.cmp(&right.key));
-                    (reply.kvs.into_iter().map(|kv| kv.key).collect::<Vec<_>>(), reply.count, reply.more)
-                };
-                prop_assert_eq!(streamed.map(keys), by_key.map(keys));
-            }
+            prop_assert_eq!(streamed, history.range(&request));
             let unlimited = RangeRequest { limit: 0, ..request };
             prop_assert_eq!(stream(&store, &unlimited, &[1000], &budgets), history.range(&unlimited));
         }
@@ -165,7 +161,7 @@ fn sorted_range_with_more_candidates_than_limit_matches_reference() {
 }
 
 #[test]
-fn limit_without_sort_order_sorts_only_first_keys() {
+fn limit_without_sort_order_applies_after_sorting() {
     let mut store = Store::default();
     for (key, value) in [("a", "3"), ("b", "2"), ("c", "1"), ("d", "0")] {
         store.put(key, value);
@@ -173,7 +169,7 @@ fn limit_without_sort_order_sorts_only_first_keys() {
     let request = RangeRequest { limit: 2, sort_target: SortTarget::Value, ..range("a", "\0") };
     let reply = store.range(&request).expect("readable");
     let keys: Vec<&[u8]> = reply.kvs.iter().map(|kv| kv.key.as_ref()).collect();
-    assert_eq!((keys, reply.more, reply.count), (vec![&b"c"[..], b"b"], true, 4));
+    assert_eq!((keys, reply.more, reply.count), (vec![&b"d"[..], b"c"], true, 4));
 }
 
 #[test]

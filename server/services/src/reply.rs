@@ -41,6 +41,16 @@ fn revision_header(revision: i64) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader { revision, ..pb::ResponseHeader::default() })
 }
 
+/// The error for a response that could not be built. After a write, the `cause` alone would pass for a rejection.
+fn response_error(cause: Status, applied_revision: Option<i64>) -> Status {
+    let Some(revision) = applied_revision else { return cause };
+    Status::unknown(format!(
+        "etcdserver: the request was applied at revision {revision}, but its response could not be built ({}); do not \
+         retry it, read the result instead",
+        cause.message().trim_start_matches("etcdserver: ")
+    ))
+}
+
 /// Builds the response to one request, and holds its memory charge until dropped.
 pub struct ReplyBuilder<'a, B> {
     member: &'a ServerContext<B>,
@@ -93,7 +103,8 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
     /// # Errors
     /// The response exceeds the maximum gRPC message size.
     pub fn respond<T: HasLists>(self, mut message: T) -> Result<Response<T>, Status> {
-        let chunked = self.lists.finish(&mut message)?;
+        let applied_revision = self.applied_revision;
+        let chunked = self.lists.finish(&mut message).map_err(|status| response_error(status, applied_revision))?;
         let mut response = Response::new(message);
         let charge = self.permit.into_charge();
         if let Some(chunked) = chunked {
@@ -130,7 +141,7 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
                     self.maybe_yield(read.held_bytes()).await;
                     return Ok(reply);
                 }
-                Progress::Rejected(reason) => return Err(status::status(status::rejected(reason))),
+                Progress::Rejected(reason) => return Err(self.read_failed(status::status(status::rejected(reason)))),
                 Progress::More => {
                     self.encode_if_large(ListKind::Range, || read.take_results());
                     Box::pin(self.member.shedder().next_turn(&mut self.large_read)).await?;
@@ -156,6 +167,10 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
         }
     }
 
+    fn read_failed(&self, cause: Status) -> Status {
+        response_error(cause, self.applied_revision)
+    }
+
     async fn charge_to(&mut self, bytes: usize) -> Result<(), Status> {
         self.held_bytes = bytes;
         let result = self.permit.grow_to(bytes).await;
@@ -165,7 +180,7 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
     /// Evaluates a range of a transaction at its read point. The response header has only a revision.
     async fn range_at(&mut self, range_at: &RangeAt) -> Result<pb::RangeResponse, Status> {
         let read = RangeRead::new(&range_at.request, &range_at.point)
-            .map_err(|reason| status::status(status::rejected(reason)))?;
+            .map_err(|reason| self.read_failed(status::status(status::rejected(reason))))?;
         blocking::wait_for_capacity().await;
         let mut response = range_response(self.range(read).await?);
         let revision = response.header.take().map_or(0, |header| header.revision);
@@ -200,7 +215,10 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
             // An earlier compaction kept the row, so the store has lost it.
             let compacted = self.view.physically_compacted();
             let is_swept = replaced_at <= compacted && revision <= Revision::end_of(compacted);
-            if is_swept { status::status(status::rejected(Rejected::Compacted)) } else { self.member.fail(fault) }
+            if is_swept {
+                return self.read_failed(status::status(status::rejected(Rejected::Compacted)));
+            }
+            self.member.fail(fault)
         })
     }
 

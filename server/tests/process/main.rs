@@ -33,6 +33,7 @@ mod overload;
 mod peer_links;
 mod proxy;
 mod quota;
+mod reads;
 mod refusals;
 mod rollback;
 mod settings;

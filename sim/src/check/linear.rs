@@ -226,7 +226,12 @@ fn ranges(request: &pb::TxnRequest) -> Option<Vec<&pb::RangeRequest>> {
 pub(super) fn is_serializable(kv_request: &KvRequest) -> bool {
     match kv_request {
         KvRequest::Range(request) | KvRequest::Stream(request) => request.serializable,
-        KvRequest::Txn(request) => ranges(request).is_some_and(|ranges| ranges.iter().all(|range| range.serializable)),
+        KvRequest::Txn(request) => match ranges(request) {
+            // Compares are linearizable unless a range opts out.
+            Some(ranges) if ranges.is_empty() => request.compare.is_empty(),
+            Some(ranges) => ranges.iter().all(|range| range.serializable),
+            None => false,
+        },
         KvRequest::Put(_) | KvRequest::Delete(_) | KvRequest::HashKv(_) | KvRequest::Compact(_) => false,
     }
 }

@@ -265,10 +265,6 @@ fn range_response(in_range: Vec<&KeyValue>, request: &pb::RangeRequest) -> pb::R
     if request.keys_only {
         for kv in &mut kvs {
             kv.value = Bytes::new();
-            // Keys-only results are read from the index alone, unless they are sorted by value.
-            if request.sort_target != 4 {
-                kv.lease = 0;
-            }
         }
     }
     pb::RangeResponse { header: None, kvs, more, count }

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use detcd_core::command::{RangeRequest, SortOrder, SortTarget};
-use detcd_core::ids::LeaseId;
 use detcd_core::mvcc::{KeyValue, RangeReply};
 use detcd_core::reply::Rejected;
 
@@ -32,11 +31,6 @@ pub fn range(state: &State, request: &RangeRequest, revision: i64) -> RangeReply
     let limit = usize::try_from(request.limit).unwrap_or(0);
     let filters =
         [request.min_mod_revision, request.max_mod_revision, request.min_create_revision, request.max_create_revision];
-    let default_order = request.sort_order == SortOrder::None
-        || (request.sort_order == SortOrder::Ascend && request.sort_target == SortTarget::Key);
-    if default_order && filters == [0; 4] && limit > 0 {
-        kvs.truncate(limit.saturating_add(1));
-    }
     let [min_mod, max_mod, min_create, max_create] = filters;
     kvs.retain(|kv| {
         (min_mod == 0 || kv.modified >= min_mod)
@@ -71,9 +65,6 @@ pub fn range(state: &State, request: &RangeRequest, revision: i64) -> RangeReply
     if request.keys_only {
         for kv in &mut kvs {
             kv.value = Bytes::new();
-            if request.sort_target != SortTarget::Value {
-                kv.lease = LeaseId(0);
-            }
         }
     }
     RangeReply { revision, kvs, more, count }

@@ -3,7 +3,7 @@
 use detcd_common::status;
 use detcd_core::apply::permit::Action;
 use detcd_core::apply::{ApplyRun, Step};
-use detcd_core::command::{Command, TxnRequest};
+use detcd_core::command::{Command, RangeRequest, SortTarget, TxnRequest};
 use detcd_core::mvcc::{Progress, ReadPoint, StreamRead, validate};
 use detcd_core::reply::{Rejected, Reply, TxnReply};
 use detcd_io::blocking;
@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::stream_chunk::ChunkSize;
+use super::stream_chunk::{ChunkSize, split_response};
 use crate::admission::backend_quota::{BackendQuota, Cost};
 use crate::admission::prefix_quota::PrefixQuotas;
 use crate::admission::write_memory;
@@ -40,6 +40,8 @@ use crate::task;
 
 /// The number of range stream chunks that may be queued for the client.
 const STREAM_CHUNKS_MAX: usize = 1;
+
+type RangeStream = ReceiverStream<Result<pb::RangeStreamResponse, Status>>;
 
 /// Implements the KV service for a member.
 pub struct KvService<B> {
@@ -102,11 +104,16 @@ impl<B: Backend> KvService<B> {
             validity = Ok(());
         }
         validity.map_err(rejection_status)?;
+        validate::txn_keeps_no_deleted_key(&txn).map_err(rejection_status)?;
         let is_read_only = txn.is_read_only();
         let (reply, _pin) = if is_read_only {
             PrefixQuotas::new(&self.member).admit(caller, Action::ReadTxn(&txn)).await?;
             let received = Instant::now();
-            let _pin = Ranges::new(&self.member).wait_until_readable(caller, txn.is_serializable()).await?;
+            let mut is_serializable = txn.is_serializable();
+            if mutated!(CompareOnlyTxnLocal) && txn.success.is_empty() && txn.failure.is_empty() {
+                is_serializable = true;
+            }
+            let _pin = Ranges::new(&self.member).wait_until_readable(caller, is_serializable).await?;
             let started = Instant::now();
             let result = self.read_only_txn(caller, txn).await;
             self.member.counters().read_txns.observe(result.is_ok(), started.elapsed());
@@ -124,6 +131,27 @@ impl<B: Backend> KvService<B> {
         caller.enter(Phase::Other);
         response.header = Some(self.member.header(reply.revision));
         builder.respond(response)
+    }
+
+    /// Streams a range that is not in key order. The first result is known only once all keys have been read, so the
+    /// whole result is held in memory, as for a Range request.
+    async fn stream_sorted_range(
+        &self,
+        caller: &Caller,
+        request: &RangeRequest,
+    ) -> Result<Response<RangeStream>, Status> {
+        let (reply, builder) = Ranges::new(&self.member).range(caller, request, None).await?;
+        let header = Some(self.member.header(reply.revision));
+        let response = builder.respond(pb::RangeResponse { header, ..range_response(reply) })?;
+        Ok(response.map(|whole| {
+            let chunks = split_response(whole, self.member.limits().request_bytes_max);
+            let (sender, stream) = mpsc::channel(chunks.len());
+            for chunk in chunks {
+                let message = pb::RangeStreamResponse { range_response: Some(chunk) };
+                sender.try_send(Ok(message)).expect("the channel holds all chunks");
+            }
+            ReceiverStream::new(stream)
+        }))
     }
 
     /// Executes a read-only transaction against the local store.
@@ -181,7 +209,7 @@ impl<B: Backend> Kv for KvService<B> {
         builder.respond(response)
     }
 
-    type RangeStreamStream = ReceiverStream<Result<pb::RangeStreamResponse, Status>>;
+    type RangeStreamStream = RangeStream;
 
     async fn range_stream(
         &self,
@@ -194,6 +222,9 @@ impl<B: Backend> Kv for KvService<B> {
         let request = request::range(request.into_inner());
         validate::range_stream(&request).map_err(rejection_status)?;
         PrefixQuotas::new(&self.member).admit(&caller, Action::Range(&request)).await?;
+        if request.sort_target != SortTarget::Key {
+            return self.stream_sorted_range(&caller, &request).await;
+        }
         let _pin = Ranges::new(&self.member).wait_until_readable(&caller, request.serializable).await?;
         let permit = Authorizer::new(&self.member).permit(&caller, Action::Range(&request)).await?;
         let view = self.member.store().view();

@@ -1,8 +1,28 @@
 //! Chooses the number of keys in the next chunk of a range stream. This is etcd's rule, which targets the request size
 //! limit.
 
+use detcd_proto::etcdserverpb as pb;
+
 /// Keys in the first chunk.
 const INITIAL_KEYS: usize = 10;
+
+/// Splits a complete response into chunks of at most `target_bytes`, or of one key. As in any range stream, only the
+/// last chunk has the header, the count and the `more` flag.
+pub(super) fn split_response(mut whole: pb::RangeResponse, target_bytes: usize) -> Vec<pb::RangeResponse> {
+    let mut chunks = Vec::new();
+    let mut bytes = 0;
+    for kv in std::mem::take(&mut whole.kvs) {
+        let kv_bytes = prost::Message::encoded_len(&kv);
+        if target_bytes < bytes + kv_bytes && !whole.kvs.is_empty() {
+            chunks.push(pb::RangeResponse { kvs: std::mem::take(&mut whole.kvs), ..pb::RangeResponse::default() });
+            bytes = 0;
+        }
+        bytes += kv_bytes;
+        whole.kvs.push(kv);
+    }
+    chunks.push(whole);
+    chunks
+}
 
 /// Adaptive chunk size of one stream.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

@@ -222,6 +222,7 @@ func normalizeToken(message proto.Message) {
 		if _, expires := claims["exp"]; expires {
 			claims["exp"] = "some time"
 		}
+		delete(claims, "credential") // auth-old-jwt
 		parts = append(parts, fmt.Sprint(claims))
 	}
 	response.Token = strings.Join(parts, " ")

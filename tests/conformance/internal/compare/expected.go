@@ -19,6 +19,10 @@ type Expected struct {
 var Intentional = []Expected{
 	{Name: "range-stream-sort-target", Matches: streamsUnsorted},
 	{Name: "range-stream-negative-limit", Matches: streamsInChunks},
+	{Name: "sort-without-order", Matches: differsOnlyInCorrectedRanges(sortsWithoutOrder)},
+	{Name: "keys-only-lease", Matches: differsOnlyInCorrectedRanges(omitsLease)},
+	// A token from before a password change is rejected before it reaches etcd, so there is no outcome to match.
+	{Name: oldToken, Matches: func(script.Op, Outcome, Outcome) bool { return false }},
 }
 
 // streamsInChunks matches a stream with a negative limit. etcd responds with one message of unbounded size; detcd sends
@@ -28,7 +32,10 @@ func streamsInChunks(op script.Op, etcd, detcd Outcome) bool {
 	if !ok || op.Kind != script.RangeStream || request.Limit >= 0 {
 		return false
 	}
-	return proto.Equal(merged(etcd), merged(detcd))
+	etcdWhole, detcdWhole := merged(etcd), merged(detcd)
+	blankCorrections(request, etcdWhole)
+	blankCorrections(request, detcdWhole)
+	return proto.Equal(etcdWhole, detcdWhole)
 }
 
 // merged combines the chunks of a stream into one range response, without a header.
@@ -44,8 +51,7 @@ func merged(outcome Outcome) *pb.RangeResponse {
 }
 
 // streamsUnsorted matches a stream with a sort target but no sort order. etcd sorts each chunk by the target and
-// resumes after the chunk's last key, so it can repeat or skip keys. detcd also sorts each chunk, but returns each key
-// once.
+// resumes after the chunk's last key, so it can repeat or skip keys. detcd sorts the whole range.
 func streamsUnsorted(op script.Op, _, detcd Outcome) bool {
 	request, ok := op.Request.(*pb.RangeRequest)
 	return ok && op.Kind == script.RangeStream && !detcd.Failed() &&

@@ -67,6 +67,8 @@ type Access struct {
 // Session is a set of connections to one server.
 type Session struct {
 	Access
+	// IsEtcd is set for an etcd member of a mixed cluster, which takes the place of detcd in a comparison.
+	IsEtcd bool
 	addr   string
 	http   *http.Client
 	conn   *grpc.ClientConn

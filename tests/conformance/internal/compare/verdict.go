@@ -37,10 +37,44 @@ func RunElsewhere(ctx context.Context, etcd, member *Session, op script.Op) Verd
 
 func run(ctx context.Context, etcd, detcd *Session, op script.Op, normalize func(Outcome) Outcome) Verdict {
 	var etcdOutcome, detcdOutcome Outcome
-	var wg sync.WaitGroup
-	wg.Go(func() { etcdOutcome = etcd.Call(ctx, op) })
-	wg.Go(func() { detcdOutcome = detcd.Call(ctx, op) })
-	wg.Wait()
+	if op.As.User != "" && detcd.Tokens.hasLostPassword(op.As.User) {
+		// Only detcd would make the client log in again.
+		etcd.LogOut(op.As)
+		detcd.LogOut(op.As)
+	}
+	grant, isGrant := op.Request.(*pb.AuthRoleGrantPermissionRequest)
+	needsRepeat := false
+	if isGrant {
+		// Both are asked, because the request is written to the WAL.
+		needsRepeat = leavesWider(permissionsOf(ctx, etcd, grant.Name), grant.Perm)
+		permissionsOf(ctx, detcd, grant.Name)
+	}
+	if detcd.Tokens.isSuperseded(op.As.Token) {
+		detcdOutcome = detcd.Call(ctx, op)
+		if isOldRevision(detcdOutcome) {
+			// etcd may accept the token, and would then have a change that detcd lacks.
+			return Verdict{Why: "detcd rejects the token", Expected: oldToken, Failed: true, Answer: detcdOutcome}
+		}
+		etcdOutcome = etcd.Call(ctx, op)
+	} else {
+		var wg sync.WaitGroup
+		wg.Go(func() { etcdOutcome = etcd.Call(ctx, op) })
+		wg.Go(func() { detcdOutcome = detcd.Call(ctx, op) })
+		wg.Wait()
+	}
+	if !detcdOutcome.Failed() {
+		switch request := op.Request.(type) {
+		case *pb.AuthUserChangePasswordRequest:
+			detcd.Tokens.supersede(request.Name)
+		case *pb.AuthUserDeleteRequest:
+			detcd.Tokens.supersede(request.Name)
+		case *pb.AuthRoleGrantPermissionRequest:
+			// In a mixed cluster, the grant may have entered through an etcd member.
+			if needsRepeat && !detcd.IsEtcd {
+				repeatGrant(ctx, etcd, op, grant)
+			}
+		}
+	}
 
 	verdict := Verdict{Revision: etcdOutcome.Revision(), Failed: etcdOutcome.Failed(), Answer: etcdOutcome}
 	verdict.Why = difference(normalize(canonical(op, etcdOutcome)), normalize(canonical(op, detcdOutcome)))

@@ -102,6 +102,8 @@ type item struct {
 	isInternal  bool   // proposed by the server itself, not for a client
 	// isCheckpoint marks a checkpoint of remaining lease TTLs.
 	isCheckpoint bool
+	// isUserRevoke marks a user's lease revocation.
+	isUserRevoke bool
 }
 
 func (i item) String() string {
@@ -129,6 +131,9 @@ func normalised(entries []*raftpb.Entry) ([]item, error) {
 		}
 		if next.isCheckpoint {
 			continue // only detcd writes them by default: `lease-checkpoint` in docs/reference/compatibility.md
+		}
+		if next.isUserRevoke {
+			continue // only etcd writes one that is denied: `lease-revoke-denied`
 		}
 		next.index = uint64(len(items)) + entries[0].GetIndex()
 		items = append(items, next)
@@ -167,6 +172,8 @@ func normalise(entry *raftpb.Entry) (item, error) {
 			return out, fmt.Errorf("entry %d: %w", entry.GetIndex(), err)
 		}
 		change.Id = proto.Uint64(min(change.GetId(), 1))
+		// detcd records what it has checked in fields that etcd skips (change-pending, max-learners).
+		change.ProtoReflect().SetUnknown(nil)
 		body, err := proto.MarshalOptions{Deterministic: true}.Marshal(&change)
 		if err != nil {
 			return out, err
@@ -184,12 +191,17 @@ func normalise(entry *raftpb.Entry) (item, error) {
 		}
 		request.Header.ID = 1
 		normaliseSecrets(&request)
+		if request.LeaseGrant != nil {
+			// detcd raises a TTL to the default minimum before it proposes (lease-minimum-ttl).
+			request.LeaseGrant.TTL = max(request.LeaseGrant.TTL, 2)
+		}
 		body, err := proto.MarshalOptions{Deterministic: true}.Marshal(&request)
 		if err != nil {
 			return out, err
 		}
 		out.body = string(body)
 		out.isCheckpoint = request.LeaseCheckpoint != nil
+		out.isUserRevoke = request.LeaseRevoke != nil && request.Header.Username != ""
 		out.isInternal = request.ClusterVersionSet != nil || request.ClusterMemberAttrSet != nil || request.DowngradeInfoSet != nil
 	}
 	return out, nil

@@ -128,7 +128,8 @@ var otherRequests = []request{
 
 // lockRequests cover locks and elections. They use lease 7, which otherRequests grants.
 var lockRequests = []request{
-	post("/v3/lock/lock", `{"name":"bG9jaw==","lease":7}`), post("/v3/lock/lock", `{"name":"bG9jaw==","lease":"7"}`), post("/v3/lock/unlock", `{"key":"bG9jay83"}`), post("/v3/lock/unlock", `{"key":"bG9jay83"}`),
+	post("/v3/lock/lock", `{"name":"bG9jaw==","lease":7}`), post("/v3/lock/unlock", `{"key":"bG9jay83"}`),
+	post("/v3/lock/lock", `{"name":"bG9jaw==","lease":"7"}`), post("/v3/lock/unlock", `{"key":"bG9jay83"}`), post("/v3/lock/unlock", `{"key":"bG9jay83"}`),
 	post("/v3/lock/lock", `{"name":5}`), post("/v3/lock/lock", `{"name":"bG9jaw==","lease":999}`), post("/v3/election/leader", `{"name":"ZQ=="}`),
 	post("/v3/election/campaign", `{"name":"ZQ==","lease":7,"value":"bWU="}`), post("/v3/election/leader", `{"name":"ZQ=="}`), stream("/v3/election/observe", `{"name":"ZQ=="}`),
 	post("/v3/election/proclaim", `{"leader":{"name":"ZQ==","key":"ZS83","rev":"1","lease":"7"},"value":"eW91"}`), post("/v3/election/resign", `{}`), post("/v3/election/resign", `{"leader":{"name":"ZQ==","key":"ZS83","rev":"1","lease":"7"}}`),

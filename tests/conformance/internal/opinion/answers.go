@@ -40,6 +40,9 @@ func isSerializable(request *Request) bool {
 		return request.Stream.Serializable
 	case request.Txn == nil:
 		return false
+	case len(request.Txn.Success)+len(request.Txn.Failure) == 0:
+		// Compares are linearizable unless a range opts out.
+		return len(request.Txn.Compare) == 0
 	}
 	for _, branch := range [][]Request{request.Txn.Success, request.Txn.Failure} {
 		for i := range branch {

@@ -74,10 +74,6 @@ func (v *view) find(request *Range) *Response {
 	if request.KeysOnly {
 		for i := range found {
 			found[i].Value = ""
-			// A keys-only range is served from the index, which has no leases, unless it is sorted by value.
-			if request.SortTarget != 4 {
-				found[i].Lease = 0
-			}
 		}
 	}
 	response.KVs = found

@@ -65,7 +65,9 @@ func Lead(ctx context.Context, client *clientv3.Client, ttl int, name, id string
 		}
 		fence := clientv3.Compare(clientv3.CreateRevision(election.Key()), "=", election.Rev())
 		// Campaign also returns if the lease expired while it was waiting.
-		if response, err := client.Txn(ctx).If(fence).Commit(); err == nil && response.Succeeded {
+		// Without the Get, an etcd member would evaluate the comparison on stale data.
+		check := client.Txn(ctx).If(fence).Then(clientv3.OpGet(election.Key()))
+		if response, err := check.Commit(); err == nil && response.Succeeded {
 			lead(ctx, fence)
 		}
 	})
