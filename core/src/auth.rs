@@ -19,6 +19,8 @@ pub use ranges::is_valid_range;
 
 /// The name of the superuser and of its role.
 pub const ROOT: &str = "root";
+/// The longest name of a user or role, which is the maximum key length of the backend's tables.
+pub const NAME_BYTES_MAX: usize = 511;
 
 /// The replicated authentication and RBAC state.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]

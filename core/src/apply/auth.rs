@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 
 use super::{Outcome, Step, Write};
-use crate::auth::{AuthStore, AuthWrite, ROOT, Role, User, insert_permission, is_valid_range};
+use crate::auth::{AuthStore, AuthWrite, NAME_BYTES_MAX, ROOT, Role, User, insert_permission, is_valid_range};
 use crate::command::{
     AuthCommand, Permission, PermissionKind, RoleGrantPermission, RoleRevokePermission, UserAdd, UserChangePassword,
 };
@@ -17,8 +17,6 @@ use crate::reply::{Rejected, Reply};
 
 /// The auth revision of a new cluster.
 const FIRST_REVISION: u64 = 1;
-/// The maximum key length of the backend's tables.
-const NAME_BYTES_MAX: usize = 511;
 
 type AuthResult = Result<Vec<AuthWrite>, Rejected>;
 

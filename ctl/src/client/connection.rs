@@ -6,6 +6,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
+use detcd_common::status::WARNING_KEY;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use http::Uri;
@@ -18,6 +19,7 @@ use tonic::{Request, Status, Streaming};
 use super::Config;
 use super::endpoint::Endpoint;
 use super::error::{CallError, root_cause};
+use crate::text::eprint_line;
 
 /// gRPC clients never ping more often than this, and members disconnect clients that do.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
@@ -106,7 +108,11 @@ impl Connection {
         let service = tower::service_fn(move |request| sender.send_request(request));
         let mut grpc =
             tonic::client::Grpc::with_origin(service, self.origin.clone()).max_decoding_message_size(self.receive_max);
-        Ok(grpc.streaming(request, PathAndQuery::from_static(path), BytesCodec).await?.into_inner())
+        let response = grpc.streaming(request, PathAndQuery::from_static(path), BytesCodec).await?;
+        if let Some(Ok(warning)) = response.metadata().get(WARNING_KEY).map(|value| value.to_str()) {
+            eprint_line(format!("Warning: {warning}"));
+        }
+        Ok(response.into_inner())
     }
 }
 

@@ -183,7 +183,14 @@ impl Client {
         let is_stream = path == pb::LeaseKeepAliveRequest::PATH;
         let requests =
             if is_stream { single_message(message).chain(stream::pending()).boxed() } else { single_message(message) };
-        let mut responses = self.open(path, Request::new(requests)).await?;
+        let mut request = Request::new(requests);
+        if path == pb::LeaseLeasesRequest::PATH
+            && let Some(limit) = self.config.limits.command_timeout
+        {
+            // A member without a leader sends its own list once half of this time has passed.
+            request.set_timeout(limit);
+        }
+        let mut responses = self.open(path, request).await?;
         let response = responses.message().await?;
         if !is_stream {
             responses.trailers().await?;

@@ -38,6 +38,20 @@ fn writes_are_logged_with_their_executed_keys_and_without_values() {
 }
 
 #[test]
+fn denied_lease_revocation_is_logged_although_it_is_not_proposed() {
+    let mut member = Member::stopped();
+    member.start("--audit-log-outputs audit");
+    member.run(
+        "id=$(detcdctl lease grant 600 | cut -d ' ' -f 2); detcdctl put a b --lease $id; detcdctl user add eve:SECRET
+        detcdctl user add root:SECRET; detcdctl user grant-role root root; detcdctl auth enable
+        ! ETCDCTL_USER=eve:SECRET detcdctl lease revoke $id",
+    );
+    eventually(|| member.read("audit").contains("LeaseRevoke"));
+    let line = lines(&member.read("audit")).pop().unwrap();
+    assert_eq!(["user", "op", "result"].map(|field| line[field].as_str().unwrap()), ["eve", "LeaseRevoke", "failed"]);
+}
+
+#[test]
 fn administration_denials_and_expiry_are_logged_with_their_user() {
     let mut member = Member::stopped();
     member.start("--audit-log-outputs logs/audit --enable-log-rotation");

@@ -105,3 +105,26 @@ fn restore_accepts_the_data_dir_of_a_member_that_only_waited_to_join() {
     member.assert_fails("detcdutl snapshot restore b --data-dir r", 1, "data-dir not empty");
     member.run("rmdir r/member/wal; detcdutl snapshot restore b --data-dir r 2>&1 && test ! -e r/member/pending-id");
 }
+
+#[test]
+fn snapshot_save_without_a_quorum_succeeds_and_warns() {
+    const LOGGED: &str = "the snapshot may lack recent writes";
+    let save = "detcdctl snapshot save b 2>warnings";
+    let mut member = Member::stopped();
+    // A busy machine must not make a healthy member miss its barrier, which gets an election timeout.
+    member.start("--data-dir d --election-timeout 3000");
+    member.run("detcdctl put k v");
+    let output = member.run(save);
+    assert!(member.read("warnings").is_empty() && !member.read("log").contains(LOGGED));
+
+    // The second voter never starts. The member first still takes itself for the leader, and then has none.
+    member.run("detcdctl member add absent --peer-urls unix://p:2");
+    for round in 1..=2 {
+        assert_eq!(member.run(save), output);
+        assert!(member.read("warnings").contains("may lack recent writes"), "{}", member.read("warnings"));
+        eventually(|| member.read("log").matches(LOGGED).count() == round);
+        assert!(member.run("detcdutl history k b").contains("PUT k"));
+        eventually(|| member.run("detcdctl endpoint status -w fields").contains("\"Leader\" : 0\n"));
+    }
+    assert!(member.read("warnings").contains("has no leader"), "{}", member.read("warnings"));
+}

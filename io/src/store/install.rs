@@ -95,6 +95,8 @@ impl<B: Backend> Store<B> {
         }
         if has_auth_changed {
             self.shared.tokens.reset();
+        } else {
+            std::mem::swap(&mut current.password_ages, &mut next_state.password_ages);
         }
         self.shared.backend.switch_to(next.backend().clone());
         std::mem::swap(current, next_state);

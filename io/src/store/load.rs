@@ -140,6 +140,7 @@ impl<B: Backend> Store<B> {
         };
         let mut overlay = Overlay::default();
         overlay.open().applied = load_applied(&backend)?;
+        let auth = Arc::new(auth::load(&backend)?);
         let state = State {
             indexed_ahead: 0,
             recorded_digest: None,
@@ -149,7 +150,8 @@ impl<B: Backend> Store<B> {
             recent: super::recent_revisions::RecentRevisions::default(),
             membership: Arc::new(load_membership(&backend)?),
             alarms: Arc::new(load_alarms(&backend)?),
-            auth: Arc::new(auth::load(&backend)?),
+            password_ages: super::tokens::PasswordAges::new(&auth),
+            auth,
             leases,
             // A compaction may have removed the newest rows if they were tombstones (etcd issue 17780).
             current: last_revision.max(scheduled).max(finished).max(1),

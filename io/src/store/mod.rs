@@ -68,7 +68,7 @@ use self::compaction::{Compactions, Pin};
 use self::leases::LessorState;
 use self::overlay::Overlay;
 use self::recent_revisions::RecentRevisions;
-use self::tokens::Tokens;
+use self::tokens::{PasswordAges, Tokens};
 use crate::codec::{downgrade, member};
 use crate::failpoints::{self, Failpoint};
 use crate::fault::Fault;
@@ -125,6 +125,7 @@ struct State {
     membership: Arc<Membership>,
     alarms: Arc<Alarms>,
     auth: Arc<AuthStore>,
+    password_ages: PasswordAges,
     leases: LeaseTable,
     current: i64,
     compactions: Compactions,
@@ -181,6 +182,12 @@ impl<B: Backend> Store<B> {
     #[must_use]
     pub fn user_for_token(&self, token: &str) -> Option<String> {
         self.shared.tokens.user(token)
+    }
+
+    /// The auth revision since which this member knows that the user has had the same password.
+    #[must_use]
+    pub fn password_unchanged_since(&self, user: &str) -> u64 {
+        self.read().password_ages.unchanged_since(user)
     }
 
     /// Sets how long an unused simple token stays valid.
@@ -276,6 +283,8 @@ impl<B: Backend> Store<B> {
             self.shared.lessor.on_write(&mut state.leases, &write, term);
             if let Write::Auth(write) = &write {
                 self.shared.tokens.on_write(write, index);
+                let state = &mut *state;
+                state.password_ages.on_write(&state.auth, write);
             }
             state.apply_write(write);
         }
@@ -506,6 +515,13 @@ impl<B: Backend> View for ReadView<B> {
             return Err(Fault::store_corrupt(format!("revision {revision}: the key index has another key there")));
         }
         Ok(row)
+    }
+
+    fn known_lease(&self, key: &[u8], modified: Revision) -> Option<LeaseId> {
+        let state = self.store.read();
+        // The lease table describes only the current row of each key.
+        let current = state.index.get(key, Revision::end_of(state.current))?;
+        (current.modified == modified).then(|| state.leases.lease_of(key))
     }
 
     fn lease(&self, id: LeaseId) -> Option<LeaseRow> {

@@ -5,12 +5,14 @@
 //!
 //! Invariant: a token is invalidated when its user is removed, the user's password changes, or authentication is
 //! disabled.
+//!
+//! A JWT is not stored, so it cannot be dropped. For those, this module remembers since when each password is in use.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use detcd_core::auth::AuthWrite;
+use detcd_core::auth::{AuthStore, AuthWrite};
 use detcd_core::ids::Index;
 
 use crate::clock::Instant;
@@ -36,6 +38,40 @@ struct State {
     sweep_threshold: usize,
     /// Number of times that all tokens were dropped without a log entry invalidating them.
     resets: u64,
+}
+
+/// The auth revision since which each user's password is known to be unchanged.
+#[derive(Debug)]
+pub(super) struct PasswordAges {
+    /// The auth revision of the store when it was loaded. Changes up to it have left no trace.
+    loaded_at: u64,
+    /// The users that were added or got a new password since then.
+    changed_at: BTreeMap<String, u64>,
+}
+
+impl PasswordAges {
+    pub(super) const fn new(auth: &AuthStore) -> Self {
+        Self { loaded_at: auth.revision(), changed_at: BTreeMap::new() }
+    }
+
+    /// Records a write that is about to be applied to `auth`.
+    pub(super) fn on_write(&mut self, auth: &AuthStore, write: &AuthWrite) {
+        let name = match write {
+            AuthWrite::User(user) if auth.user(&user.name).is_none() => &user.name,
+            AuthWrite::TokensInvalidated(name) => name,
+            AuthWrite::UserRemoved(name) => {
+                self.changed_at.remove(name);
+                return;
+            }
+            _ => return,
+        };
+        // The entry's last write increments the revision.
+        self.changed_at.insert(name.clone(), auth.revision() + 1);
+    }
+
+    pub(super) fn unchanged_since(&self, user: &str) -> u64 {
+        self.changed_at.get(user).copied().unwrap_or(self.loaded_at)
+    }
 }
 
 #[derive(Debug)]

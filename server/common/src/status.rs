@@ -10,6 +10,8 @@ use tonic::{Code, Status};
 
 /// Request metadata with which a client avoids [`Refused::Diverted`].
 pub const SINGLE_ENDPOINT_KEY: &str = "detcd-single-endpoint";
+/// The response metadata in which a member warns about a successful response. `detcdctl` prints it.
+pub const WARNING_KEY: &str = "detcd-warning";
 
 /// An error that this member decides locally, as opposed to a rejection by the replicated state machine.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

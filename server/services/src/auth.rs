@@ -3,27 +3,33 @@
 //! Every proposal, read and watch requires a [`Caller`], which is built from request metadata in one place.
 //! [`permit::check`] alone makes authorization decisions; writes are checked again when they are applied.
 //!
-//! Invariant: an authorized read is answered only if the auth revision has not changed since the check.
+//! Invariants:
+//! - An authorized read is answered only if the auth revision has not changed since the check.
+//! - An administrator's proposal is authorized against every change to users and roles that was acknowledged before the
+//!   request. Apply cannot ensure that: it does not check compactions, alarms or membership changes, and it accepts an
+//!   administrator whose password has changed.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use detcd_common::status;
 use detcd_core::apply::permit::{self, Action, Denial};
-use detcd_core::auth::AuthInfo;
+use detcd_core::auth::{AuthInfo, ROOT};
 use detcd_core::ids::Index;
 use detcd_core::mvcc::View as _;
 use detcd_core::reply::Rejected;
 use detcd_core::watch::Create;
 use detcd_io::clock::wall_millis;
 use detcd_io::codec::entry;
+use detcd_io::mutants::mutated;
 use detcd_io::store::backend::Backend;
 use tonic::Status;
 
 use crate::audit::{Call, Change, Outcome, Record};
 use crate::context::ServerContext;
 use crate::credentials::authenticator::TokenKind;
-use crate::read_index::read_barrier;
+use crate::credentials::jwt::{self, Claims, Jwt};
+use crate::read_index::{read_barrier, read_barrier_across_leaders, try_read_barrier};
 use crate::request::caller::{Administrator, Caller, CheckedWatch, Principal};
 use crate::stats::refusals;
 
@@ -49,13 +55,11 @@ impl<'a, B: Backend> Authorizer<'a, B> {
     /// Authenticates the caller. Returns the user and auth revision that go into the Raft entry's header.
     ///
     /// # Errors
-    /// The token is invalid.
+    /// The token is invalid, or its user's password has changed.
     pub(crate) async fn identify(&self, caller: &Caller) -> Result<AuthInfo, Rejected> {
         let (token, certified) = match &caller.principal {
             Principal::Client { token, common_name } => (token, common_name),
-            Principal::User(name) => {
-                return Ok(AuthInfo { username: name.clone(), revision: self.member.store().auth().revision() });
-            }
+            Principal::User { name, credential } => return self.identify_again(name, credential.as_deref()),
             Principal::Member => return Ok(AuthInfo::default()),
         };
         // While authentication is disabled, tokens are ignored, even invalid ones.
@@ -63,14 +67,11 @@ impl<'a, B: Backend> Authorizer<'a, B> {
             && self.member.store().is_auth_enabled()
         {
             let info = match self.member.auth().tokens() {
-                TokenKind::Simple => self.resolve_simple_token(caller, token).await,
-                TokenKind::Jwt(jwt) => jwt.verify(token, Duration::from_millis(wall_millis())),
-                TokenKind::None => None,
+                TokenKind::Simple => self.resolve_simple_token(caller, token).await.ok_or(Rejected::InvalidAuthToken),
+                TokenKind::Jwt(jwt) => self.resolve_jwt(jwt, token),
+                TokenKind::None => Err(Rejected::InvalidAuthToken),
             };
-            return info.ok_or_else(|| {
-                self.member.counters().refusals.count(Rejected::InvalidAuthToken);
-                Rejected::InvalidAuthToken
-            });
+            return info.inspect_err(|reason| self.member.counters().refusals.count(*reason));
         }
         // The certificate's name is used even with authentication disabled: the entry may be applied after it is
         // enabled.
@@ -80,11 +81,30 @@ impl<'a, B: Backend> Authorizer<'a, B> {
         }))
     }
 
-    /// Resolves the caller's token to a user name, for a request that may outlive the token. Permissions are still
-    /// checked on every use.
+    /// A new password ends what the old one has started, as it ends the user's tokens.
+    fn identify_again(&self, name: &str, credential: Option<&str>) -> Result<AuthInfo, Rejected> {
+        let store = self.member.store();
+        let is_auth_enabled = store.is_auth_enabled();
+        let auth = store.auth();
+        let is_outdated = |earlier| auth.user(name).is_none_or(|user| jwt::credential(user) != earlier);
+        if is_auth_enabled && credential.is_some_and(is_outdated) {
+            return Err(Rejected::InvalidAuthToken);
+        }
+        Ok(AuthInfo { username: name.to_owned(), revision: auth.revision() })
+    }
+
+    /// Resolves the caller's token to a user name, for a request that may outlive the token. The password and the
+    /// permissions are still checked on every use.
     pub(crate) async fn resolve_user(&self, caller: &Caller) -> Caller {
+        // A JWT of an earlier auth revision gives no access to keys, and must not gain it here.
+        let is_current = |info: &AuthInfo| self.member.store().auth().revision() <= info.revision;
         let principal = match self.identify(caller).await {
-            Ok(info) if !info.username.is_empty() => Principal::User(info.username),
+            Ok(info) if !info.username.is_empty() && is_current(&info) => {
+                let has_token = caller.token().is_some();
+                let credential =
+                    self.member.store().auth().user(&info.username).filter(|_| has_token).map(jwt::credential);
+                Principal::User { name: info.username, credential }
+            }
             _ => caller.principal.clone(),
         };
         // The cleanup of a lock outlives its request's deadline.
@@ -100,6 +120,29 @@ impl<'a, B: Backend> Authorizer<'a, B> {
             user = self.member.store().user_for_token(token);
         }
         user.map(|username| AuthInfo { username, revision: self.member.store().auth().revision() })
+    }
+
+    /// Verifies a JWT, and rejects it if its user's password has changed since it was issued. The error is the one that
+    /// etcd returns when such a token is used on a key. Clients log in again after it.
+    fn resolve_jwt(&self, jwt: &Jwt, token: &str) -> Result<AuthInfo, Rejected> {
+        let now = Duration::from_millis(wall_millis());
+        let Claims { info, credential } = jwt.verify(token, now).ok_or(Rejected::InvalidAuthToken)?;
+        let store = self.member.store();
+        let auth = store.auth();
+        if auth.revision() <= info.revision {
+            return Ok(info);
+        }
+        let user = auth.user(&info.username);
+        let is_valid = match credential {
+            Some(credential) => user.is_some_and(|user| jwt::credential(user) == credential),
+            // Only this member's memory can vouch for a token of another issuer, and a restart erases that. So it is
+            // required only of administrators. The old token of any other user already gives no access to keys.
+            None if user.is_some_and(|user| user.has_role(ROOT)) => {
+                store.password_unchanged_since(&info.username) <= info.revision
+            }
+            None => user.is_some(),
+        };
+        if is_valid { Ok(info) } else { Err(Rejected::AuthOldRevision) }
     }
 
     /// Authorizes an action that does not go through Raft.
@@ -134,11 +177,65 @@ impl<'a, B: Backend> Authorizer<'a, B> {
             || self.identify(caller).await.is_ok_and(|info| permit::check(&store.view(), &info, action).is_ok())
     }
 
-    /// Requires admin permission.
+    /// With authentication on, waits until this member has applied every acknowledged change to users and roles. That
+    /// suffices for a call that apply checks again.
+    ///
+    /// # Errors
+    /// There was no quorum within the request timeout.
+    pub(crate) async fn catch_up(&self, caller: &Caller) -> Result<(), Status> {
+        if self.member.store().is_auth_enabled() && needs_catch_up(caller) {
+            read_barrier_across_leaders(self.member, caller).await?;
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::catch_up`], but only if the caller has an administrator's token. For a lease revocation, in which
+    /// apply rejects an outdated identity unless it is an administrator's.
+    pub(crate) async fn catch_up_for_admin_token(&self, caller: &Caller) -> Result<(), Status> {
+        if caller.token().is_some() && self.is_permitted(caller, Action::Administer).await {
+            self.catch_up(caller).await?;
+        }
+        Ok(())
+    }
+
+    /// Requires admin permission, for a call that proposes a change. The member catches up even if authentication is
+    /// off, because it may not have applied the entry that turns it on.
+    ///
+    /// # Errors
+    /// There was no quorum, authentication failed or permission was denied.
+    pub async fn require_admin(&self, caller: Caller) -> Result<Administrator, Status> {
+        if needs_catch_up(&caller) {
+            read_barrier_across_leaders(self.member, &caller).await?;
+        }
+        self.require_admin_as_applied(caller).await
+    }
+
+    /// The first check of a membership change. Without authentication it needs no quorum, so that a change which
+    /// endangers the quorum is refused at once, as in etcd. [`Self::require_admin`] follows before the proposal.
+    ///
+    /// # Errors
+    /// There was no quorum, authentication failed or permission was denied.
+    pub async fn precheck_admin(&self, caller: Caller) -> Result<Administrator, Status> {
+        self.catch_up(&caller).await?;
+        self.require_admin_as_applied(caller).await
+    }
+
+    /// Requires admin permission, for a call that this member serves on its own. Such calls are needed most when there
+    /// is no quorum. If the member cannot catch up quickly, it therefore uses the permissions that it has applied.
+    /// Without authentication it does not wait at all, as in etcd.
     ///
     /// # Errors
     /// Authentication failed or permission was denied.
-    pub async fn require_admin(&self, caller: Caller) -> Result<Administrator, Status> {
+    pub async fn require_local_admin(&self, caller: Caller) -> Result<Administrator, Status> {
+        let has_leader = self.member.driver().state().leader().is_some();
+        if self.member.store().is_auth_enabled() && needs_catch_up(&caller) && has_leader {
+            try_read_barrier(self.member, self.member.limits().election_timeout() / 2).await;
+        }
+        self.require_admin_as_applied(caller).await
+    }
+
+    /// Requires admin permission by the users and roles that this member has applied so far.
+    pub(crate) async fn require_admin_as_applied(&self, caller: Caller) -> Result<Administrator, Status> {
         // As in etcd, there is no recheck if users or roles change in the meantime.
         let _permit = self.permit(&caller, Action::Administer).await?;
         Ok(Administrator(caller))
@@ -201,6 +298,13 @@ impl<'a, B: Backend> Authorizer<'a, B> {
             self.on_denial(caller, &info, &denial);
         }
     }
+}
+
+fn needs_catch_up(caller: &Caller) -> bool {
+    if mutated!(AdminWithoutBarrier) {
+        return false;
+    }
+    !matches!(caller.principal, Principal::Member)
 }
 
 /// Whether `token` is a simple token whose entry has not been applied yet.

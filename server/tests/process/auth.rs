@@ -1,6 +1,7 @@
 //! Tests users, roles and tokens from a client's point of view.
 
 mod keep_alive;
+mod revocation;
 
 use std::time::Duration;
 

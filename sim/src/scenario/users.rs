@@ -69,3 +69,9 @@ pub const FIRST_RESTRICTED_CLIENT: u64 = 400;
 
 /// The ID of the first lock client.
 pub const FIRST_LOCK_CLIENT: u64 = 500;
+
+/// The ID of the client that sets and removes a prefix quota.
+pub const PREFIX_QUOTA_CLIENT: u64 = 900;
+
+/// The ID of the first client of a flood.
+pub const FIRST_FLOOD_CLIENT: u64 = 10_000;

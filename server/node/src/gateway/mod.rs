@@ -26,6 +26,7 @@ use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
 use axum::routing::any;
+use detcd_common::status::WARNING_KEY;
 use detcd_services::request::certificate::{ClientCertificate, GatewayCertificate};
 use tonic::{Code, Status};
 
@@ -107,6 +108,9 @@ impl Gateway {
         }
         let is_empty = response_body.is_empty();
         let mut response = Response::new(Body::new(response_body));
+        if let Some(warning) = head.headers.get(WARNING_KEY) {
+            response.headers_mut().insert(HeaderName::from_static("grpc-metadata-detcd-warning"), warning.clone());
+        }
         if !is_empty {
             response.headers_mut().insert(CONTENT_TYPE, status::JSON);
             // etcd's gateway echoes the gRPC response's content type, and some clients check for it.

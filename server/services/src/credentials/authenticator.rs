@@ -4,14 +4,13 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use detcd_core::auth::AuthInfo;
 use detcd_core::ids::Index;
 use detcd_core::reply::Rejected;
 use detcd_io::clock::wall_millis;
 use detcd_io::entropy::Entropy;
 use detcd_io::store::tokens;
 
-use super::jwt::Jwt;
+use super::jwt::{Claims, Jwt};
 use super::passwords::{PASSWORD_BYTES_MAX, Passwords};
 
 /// The alphabet and length of a simple token's random prefix, which precedes its log index.
@@ -75,10 +74,10 @@ impl Authenticator {
     ///
     /// # Errors
     /// This member cannot issue tokens: it has no token provider or no signing key.
-    pub(crate) fn token(&self, info: &AuthInfo, prefix: &str, index: Index) -> Result<String, Rejected> {
+    pub(crate) fn token(&self, claims: &Claims, prefix: &str, index: Index) -> Result<String, Rejected> {
         match &self.tokens {
             TokenKind::Simple => Ok(tokens::format_token(prefix, index)),
-            TokenKind::Jwt(jwt) => jwt.sign(info, Duration::from_millis(wall_millis())).ok_or(Rejected::VerifyOnly),
+            TokenKind::Jwt(jwt) => jwt.sign(claims, Duration::from_millis(wall_millis())).ok_or(Rejected::VerifyOnly),
             TokenKind::None => Err(Rejected::AuthFailed),
         }
     }
@@ -133,10 +132,10 @@ mod tests {
         let prefix = simple.token_prefix();
         assert!(prefix.len() == 16 && prefix.bytes().all(|letter| letter.is_ascii_alphabetic()), "{prefix}");
         assert_ne!(simple.token_prefix(), prefix);
-        assert_eq!(simple.token(&AuthInfo::default(), &prefix, Index(8)), Ok(format!("{prefix}.7")));
+        assert_eq!(simple.token(&Claims::default(), &prefix, Index(8)), Ok(format!("{prefix}.7")));
         let none = Authenticator::new(&config(TokenKind::None), &Entropy::seeded(1));
         assert_eq!(
-            (none.token_prefix().as_str(), none.token(&AuthInfo::default(), "", Index(8))),
+            (none.token_prefix().as_str(), none.token(&Claims::default(), "", Index(8))),
             ("", Err(Rejected::AuthFailed))
         );
     }

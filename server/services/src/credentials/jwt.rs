@@ -1,6 +1,7 @@
 //! JSON Web Tokens: stateless tokens that identify a user by a signature.
 //!
-//! Signing methods, claims and options match etcd's, so detcd and etcd members accept each other's tokens.
+//! Signing methods, claims and options match etcd's, so detcd and etcd members accept each other's tokens. detcd
+//! adds the claim `credential`, which etcd ignores.
 //!
 //! Invariant: a token is accepted only if it is signed with the configured method, whatever its `alg` header claims.
 
@@ -12,7 +13,7 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
 use detcd_common::tls::files::parse_lenient;
 use detcd_common::tls::pem::{Block, Pem};
 use detcd_common::tls::{crypto, private_key};
-use detcd_core::auth::AuthInfo;
+use detcd_core::auth::{AuthInfo, User};
 use p256::pkcs8::spki::SubjectPublicKeyInfoRef;
 use ring::hmac;
 use ring::signature::{self as signatures, Ed25519KeyPair, KeyPair as _, RsaParameters};
@@ -39,6 +40,24 @@ pub enum KeyError {
     /// `pub-key` has no readable key for this method.
     #[error("auth: pub-key holds no public key for this sign-method (PEM: a public key or a certificate)")]
     Public,
+}
+
+/// What a token says about its holder.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct Claims {
+    /// The user, and the auth revision at which the token was issued.
+    pub info: AuthInfo,
+    /// The [`credential`] with which the user logged in. `None` if detcd did not issue the token.
+    pub credential: Option<String>,
+}
+
+/// Identifies a user's current password, so that a token shows whether the password has changed since the login.
+///
+/// It is a digest of the bcrypt hash. That hash includes a random salt which the token does not reveal, so the digest
+/// does not help to guess the password.
+#[must_use]
+pub fn credential(user: &User) -> String {
+    BASE64.encode(&Sha256::digest(&user.password)[..16])
 }
 
 type Sign = Box<dyn Fn(&[u8]) -> Option<Vec<u8>> + Send + Sync>;
@@ -91,19 +110,22 @@ impl Jwt {
 
     /// Signs a token for a user. Returns `None` if this member has no signing key.
     #[must_use]
-    pub fn sign(&self, info: &AuthInfo, now: Duration) -> Option<String> {
+    pub fn sign(&self, Claims { info, credential }: &Claims, now: Duration) -> Option<String> {
         let sign = self.keys.sign.as_ref()?;
         let expires_at = (now + self.ttl).as_secs();
         let header = json!({ "alg": self.method, "typ": "JWT" });
-        let claims = json!({ "exp": expires_at, "revision": info.revision, "username": info.username });
+        let mut claims = json!({ "exp": expires_at, "revision": info.revision, "username": info.username });
+        if let Some(credential) = credential {
+            claims["credential"] = json!(credential);
+        }
         let message = format!("{}.{}", encode_segment(&header), encode_segment(&claims));
         let signature = sign(message.as_bytes())?;
         Some(format!("{message}.{}", BASE64.encode(signature)))
     }
 
-    /// Verifies a token. Returns its user and the auth revision at which it was issued.
+    /// Verifies a token's signature and lifetime, and returns its claims.
     #[must_use]
-    pub fn verify(&self, token: &str, now: Duration) -> Option<AuthInfo> {
+    pub fn verify(&self, token: &str, now: Duration) -> Option<Claims> {
         let (message, signature) = token.rsplit_once('.')?;
         let (header, claims) = message.split_once('.')?;
         if decode_segment(header)?.get("alg")?.as_str() != Some(self.method.as_str()) {
@@ -122,7 +144,8 @@ impl Jwt {
         }
         let revision = claims.get("revision")?.as_f64()?;
         // Real revisions never exceed 2^53, and the cast saturates negative values to zero.
-        Some(AuthInfo { username: claims.get("username")?.as_str()?.to_owned(), revision: revision as u64 })
+        let info = AuthInfo { username: claims.get("username")?.as_str()?.to_owned(), revision: revision as u64 };
+        Some(Claims { info, credential: claims.get("credential").and_then(Value::as_str).map(str::to_owned) })
     }
 }
 
@@ -277,8 +300,8 @@ mod tests {
         std::fs::read(format!("{}/tests/jwt/{name}.pem", env!("CARGO_MANIFEST_DIR"))).expect("the key file exists")
     }
 
-    fn info() -> AuthInfo {
-        AuthInfo { username: "u".to_owned(), revision: 7 }
+    fn claims() -> Claims {
+        Claims { info: AuthInfo { username: "u".to_owned(), revision: 7 }, credential: Some("digest".to_owned()) }
     }
 
     fn jwt(method: &str, public: &[u8], private: &[u8]) -> Result<Jwt, KeyError> {
@@ -306,18 +329,18 @@ mod tests {
         ] {
             let private = key_file(key);
             let signer = jwt(method, b"", &private).expect(method);
-            let token = signer.sign(&info(), NOW).expect(method);
+            let token = signer.sign(&claims(), NOW).expect(method);
             let mut verifiers = vec![jwt(method, b"", &private).expect(method)];
             if key != "secret" {
                 let public = key_file(&format!("{}-public", key.trim_end_matches("-pkcs1")));
                 assert!(jwt(method, &public, &private).is_ok(), "{method}: the keys match");
                 let verify_only = jwt(method, &public, b"").expect(method);
-                assert_eq!(verify_only.sign(&info(), NOW), None, "{method}");
+                assert_eq!(verify_only.sign(&claims(), NOW), None, "{method}");
                 verifiers.push(verify_only);
             }
             let line = etcd_tokens.lines().find_map(|line| line.strip_prefix(&format!("{method} ")));
             for verifier in verifiers {
-                assert_eq!(verifier.verify(&token, NOW), Some(info()), "{method}");
+                assert_eq!(verifier.verify(&token, NOW), Some(claims()), "{method}");
                 assert_eq!(verifier.verify(&token, NOW + Duration::from_mins(5)), None, "{method}: expired");
                 let signed = token.rsplit_once('.').expect("three parts").0;
                 assert_eq!(verifier.verify(&format!("{signed}."), NOW), None, "{method}: without a signature");
@@ -326,7 +349,7 @@ mod tests {
                 let root = AuthInfo { username: "root".to_owned(), revision: 6 };
                 let etcd_token = line.expect("tokens.txt has the method");
                 assert!(
-                    verifier.verify(etcd_token, NOW).is_some_and(|info| info.username == root.username),
+                    verifier.verify(etcd_token, NOW).is_some_and(|claims| claims.info.username == root.username),
                     "{method}"
                 );
             }
@@ -340,8 +363,8 @@ mod tests {
             ("RS256", "rsa-public-pkcs1", "rsa"),
             ("ES256", "p256-certificate", "p256"),
         ] {
-            let token = jwt(method, &key_file(public), &key_file(private)).expect(public).sign(&info(), NOW).unwrap();
-            assert_eq!(jwt(method, &key_file(public), b"").expect(public).verify(&token, NOW), Some(info()));
+            let token = jwt(method, &key_file(public), &key_file(private)).expect(public).sign(&claims(), NOW).unwrap();
+            assert_eq!(jwt(method, &key_file(public), b"").expect(public).verify(&token, NOW), Some(claims()));
         }
     }
 
@@ -364,7 +387,7 @@ mod tests {
     #[test]
     fn token_cannot_choose_signing_method() {
         let public = key_file("rsa-public");
-        let forged = jwt("HS256", b"", &public).expect("valid HMAC secret").sign(&info(), NOW).expect("signed");
+        let forged = jwt("HS256", b"", &public).expect("valid HMAC secret").sign(&claims(), NOW).expect("signed");
         let verifier = jwt("RS256", &public, b"").expect("a key");
         assert_eq!(verifier.verify(&forged, NOW), None);
         let none = format!(

@@ -7,8 +7,8 @@
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use detcd_common::status;
-use detcd_core::auth::AuthInfo;
-use detcd_core::command::Permission;
+use detcd_core::auth::{AuthInfo, NAME_BYTES_MAX};
+use detcd_core::command::{Permission, PermissionKind};
 use detcd_core::reply::{Rejected, Reply};
 use detcd_io::codec::entry::Field;
 use detcd_io::handle::ProposeError;
@@ -19,6 +19,7 @@ use tonic::{Request, Response, Status};
 
 use crate::auth::Authorizer;
 use crate::context::{ServerContext, respond};
+use crate::credentials::jwt::{self, Claims};
 use crate::credentials::passwords::PasswordError;
 use crate::proposals::Proposer;
 use crate::read_index::read_barrier;
@@ -26,6 +27,7 @@ use crate::request::caller::Caller;
 use crate::request::diversion;
 use crate::request::timeline::Phase;
 use crate::stats::refusals::{LoginOutcome, Refusals};
+use crate::task;
 
 /// Implements the Auth service for a member.
 pub struct AuthService<B> {
@@ -58,8 +60,50 @@ impl<B: Backend> AuthService<B> {
 
     /// Checks a request's metadata and proposes it unchanged.
     async fn propose<T: prost::Message>(&self, field: Field, request: Request<T>) -> Result<HeaderAndReply, Status> {
-        let caller = self.member.check_metadata(&request)?;
+        let caller = self.admit(&request).await?;
         self.apply(&caller, field, request.get_ref()).await
+    }
+
+    /// Checks a request's metadata, and catches up so that a token from before a password change is recognized.
+    async fn admit<T: Sync>(&self, request: &Request<T>) -> Result<Caller, Status> {
+        let caller = self.member.check_metadata(request)?;
+        Authorizer::new(&self.member).catch_up(&caller).await?;
+        Ok(caller)
+    }
+
+    /// Grants a permission, and makes sure that it replaces any earlier one on the same range.
+    ///
+    /// Apply, like etcd's, replaces only the role's first permission with that key, and otherwise adds another. If an
+    /// earlier permission that allows more is left, the range is revoked and granted again.
+    async fn grant_permission(
+        &self,
+        caller: &Caller,
+        grant: &pb::AuthRoleGrantPermissionRequest,
+    ) -> Result<HeaderAndReply, Status> {
+        let granted = self.apply(caller, Field::AuthRoleGrantPermission, grant).await?;
+        let wanted = grant.perm.as_ref().expect("apply rejects a grant without a permission");
+        if !self.allows_more_than(&grant.name, wanted) {
+            return Ok(granted);
+        }
+        let revoke = pb::AuthRoleRevokePermissionRequest {
+            role: grant.name.clone(),
+            key: wanted.key.clone(),
+            range_end: wanted.range_end.clone(),
+        };
+        // If apply rejects this, the range or the role is already gone, and the grant below has the final say.
+        Proposer::new(&self.member).propose(caller, Field::AuthRoleRevokePermission, &revoke).await?;
+        self.apply(caller, Field::AuthRoleGrantPermission, grant).await
+    }
+
+    /// Whether the role has a permission on the range of `wanted` that allows something that `wanted` does not.
+    fn allows_more_than(&self, role: &str, wanted: &authpb::Permission) -> bool {
+        let auth = self.member.store().auth();
+        let mut permissions = auth.role(role).into_iter().flat_map(|role| &role.permissions);
+        wanted.perm_type != PermissionKind::ReadWrite.number()
+            && permissions.any(|permission| {
+                let is_same_range = permission.key == wanted.key && permission.range_end == wanted.range_end;
+                is_same_range && permission.kind.number() != wanted.perm_type
+            })
     }
 
     async fn apply(
@@ -121,6 +165,11 @@ fn rejection_status(reason: Rejected) -> Status {
     status::status(status::rejected(reason))
 }
 
+/// Keeps a name that apply would reject out of the Raft log. An etcd member would accept it and diverge, or crash.
+fn check_name(name: &str) -> Result<(), Status> {
+    if NAME_BYTES_MAX < name.len() { Err(rejection_status(Rejected::InvalidAuthManagement)) } else { Ok(()) }
+}
+
 fn password_error_status(error: PasswordError) -> Status {
     match error {
         PasswordError::TooLong => Status::unknown("bcrypt: password length exceeds 72 bytes"),
@@ -160,7 +209,8 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<pb::AuthStatusRequest>,
     ) -> Result<Response<pb::AuthStatusResponse>, Status> {
-        let (header, reply) = self.propose(Field::AuthStatus, request).await?;
+        let caller = self.member.check_metadata(&request)?;
+        let (header, reply) = self.apply(&caller, Field::AuthStatus, request.get_ref()).await?;
         let Reply::AuthStatus { is_enabled, revision } = reply else {
             unreachable!("expected an AuthStatus reply, got {reply:?}")
         };
@@ -189,13 +239,15 @@ impl<B: Backend> Auth for AuthService<B> {
             self.member.diverter().on_login();
             applied.reply.map_err(|reason| self.reject_login(&request.name, LoginOutcome::UserChanged, reason))?;
             // If the auth revision has changed, the password may have too, so verify it again.
-            if revision == self.member.store().auth().revision() {
+            let auth = self.member.store().auth();
+            if revision == auth.revision() {
                 let header = Some(self.member.header(applied.revision));
-                let info = AuthInfo { username: request.name, revision };
-                let token = self.member.auth().token(&info, &prefix, applied.index);
+                let info = AuthInfo { username: request.name.clone(), revision };
+                let claims = Claims { info, credential: auth.user(&request.name).map(jwt::credential) };
+                let token = self.member.auth().token(&claims, &prefix, applied.index);
                 let token = token
-                    .map_err(|reason| self.reject_login(&info.username, LoginOutcome::CannotIssueTokens, reason))?;
-                self.member.counters().refusals.on_login(&info.username, LoginOutcome::Succeeded);
+                    .map_err(|reason| self.reject_login(&request.name, LoginOutcome::CannotIssueTokens, reason))?;
+                self.member.counters().refusals.on_login(&request.name, LoginOutcome::Succeeded);
                 return respond(pb::AuthenticateResponse { header, token });
             }
         }
@@ -209,6 +261,7 @@ impl<B: Backend> Auth for AuthService<B> {
         // Apply checks the permission again. This check keeps unauthorized callers from triggering an expensive hash.
         let admin = Authorizer::new(&self.member).require_admin(caller).await?;
         let mut request = request.into_inner();
+        check_name(&request.name)?;
         let password = std::mem::take(&mut request.password);
         if !request.options.as_ref().is_some_and(|options| options.no_password) {
             request.hashed_password = self.hash(password).await?;
@@ -277,6 +330,7 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<pb::AuthRoleAddRequest>,
     ) -> Result<Response<pb::AuthRoleAddResponse>, Status> {
+        check_name(&request.get_ref().name)?;
         let (header, _) = self.propose(Field::AuthRoleAdd, request).await?;
         respond(pb::AuthRoleAddResponse { header })
     }
@@ -312,7 +366,11 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<pb::AuthRoleGrantPermissionRequest>,
     ) -> Result<Response<pb::AuthRoleGrantPermissionResponse>, Status> {
-        let (header, _) = self.propose(Field::AuthRoleGrantPermission, request).await?;
+        let caller = self.admit(&request).await?;
+        let service = Self::new(self.member.clone());
+        // A separate task, so that a client that cancels does not leave the range revoked.
+        let task = task::spawn(async move { service.grant_permission(&caller, request.get_ref()).await });
+        let (header, _) = task::join(task).await?;
         respond(pb::AuthRoleGrantPermissionResponse { header })
     }
 

@@ -76,7 +76,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
         request: Request<pb::MemberRemoveRequest>,
     ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
         let caller = self.member.admit(&request).await?;
-        let admin = Authorizer::new(&self.member).require_admin(caller).await?;
+        let admin = Authorizer::new(&self.member).precheck_admin(caller).await?;
         let members = Members::new(&self.member).remove_member(&admin, MemberId(request.get_ref().id)).await?;
         respond(pb::MemberRemoveResponse {
             header: self.header(),
@@ -89,7 +89,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
         request: Request<pb::MemberUpdateRequest>,
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
         let caller = self.member.admit(&request).await?;
-        let admin = Authorizer::new(&self.member).require_admin(caller).await?;
+        let admin = Authorizer::new(&self.member).precheck_admin(caller).await?;
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
         let members = Members::new(&self.member).update_member(&admin, MemberId(id), &peer_ur_ls).await?;
         respond(pb::MemberUpdateResponse {
@@ -103,7 +103,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
         request: Request<pb::MemberPromoteRequest>,
     ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
         let caller = self.member.admit(&request).await?;
-        let admin = Authorizer::new(&self.member).require_admin(caller).await?;
+        let admin = Authorizer::new(&self.member).precheck_admin(caller).await?;
         let members = Members::new(&self.member).promote_member(&admin, MemberId(request.get_ref().id)).await?;
         respond(pb::MemberPromoteResponse {
             header: self.header(),

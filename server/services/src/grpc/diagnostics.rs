@@ -44,7 +44,7 @@ impl<B: Backend> DiagnosticsService<B> {
     }
 
     async fn require_admin<T: Sync>(&self, request: &Request<T>) -> Result<Administrator, Status> {
-        Authorizer::new(&self.member).require_admin(self.member.check_metadata_allow_learner(request)?).await
+        Authorizer::new(&self.member).require_local_admin(self.member.check_metadata_allow_learner(request)?).await
     }
 }
 

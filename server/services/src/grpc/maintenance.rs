@@ -151,13 +151,13 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
 
     async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> Result<Response<pb::HashKvResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        let admin = Authorizer::new(&self.member).require_admin(caller).await?;
+        let admin = Authorizer::new(&self.member).require_local_admin(caller).await?;
         respond(self.kv_hash(&admin, request.get_ref().revision).await?)
     }
 
     async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        let _admin = Authorizer::new(&self.member).require_admin(caller).await?;
+        let _admin = Authorizer::new(&self.member).require_local_admin(caller).await?;
         let store = self.member.store();
         let started = Instant::now();
         let mut hasher = HashAll::new(store);
@@ -179,8 +179,12 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         if is_get && request.member_id == RECORDING_MEMBER.0 {
             request.member_id = 0;
         }
-        let action = if is_get { Action::Authenticated } else { Action::Administer };
-        let _permit = Authorizer::new(&self.member).permit(&caller, action).await?;
+        let authorizer = Authorizer::new(&self.member);
+        if is_get {
+            let _permit = authorizer.permit(&caller, Action::Authenticated).await?;
+        } else {
+            authorizer.require_admin(caller.clone()).await?;
+        }
         // etcd proposes an unknown action and then panics.
         if let AlarmAction::Unknown(number) = AlarmAction::from_number(request.action) {
             return Err(Status::invalid_argument(format!("etcdserver: unknown alarm action {number}")));
@@ -205,7 +209,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         request: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        let admin = Authorizer::new(&self.member).require_admin(caller).await?;
+        let admin = Authorizer::new(&self.member).require_local_admin(caller).await?;
         if self.member.driver().state().store_health().is_read_only() {
             return Err(status::status(status::rejected(Rejected::Corrupt)));
         }
@@ -228,7 +232,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
 
     async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
         let caller = self.member.check_metadata_allow_learner(&request)?;
-        let admin = Authorizer::new(&self.member).require_admin(caller).await?;
+        let admin = snapshot::catch_up_and_authorize(&self.member, caller).await?;
         Authorizer::new(&self.member).audit(&admin, Call::new("Snapshot", None)).await.finish(Outcome::Succeeded);
         let member = self.member.clone();
         let (chunks, stream) = mpsc::channel(SNAPSHOT_CHUNKS_MAX);
@@ -256,7 +260,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         request: Request<pb::MoveLeaderRequest>,
     ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
-        let admin = Authorizer::new(&self.member).require_admin(caller).await?;
+        let admin = Authorizer::new(&self.member).require_local_admin(caller).await?;
         let transferee = MemberId(request.get_ref().target_id);
         let mut record = Authorizer::new(&self.member).audit(&admin, Call::new("MoveLeader", Some(transferee))).await;
         let result = Members::new(&self.member).move_leader(&admin, transferee).await;

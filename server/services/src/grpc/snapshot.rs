@@ -15,8 +15,10 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::mpsc;
 use tonic::Status;
 
+use crate::auth::Authorizer;
 use crate::context::ServerContext;
-use crate::request::caller::Administrator;
+use crate::read_index::try_read_barrier;
+use crate::request::caller::{Administrator, Caller};
 
 /// Same chunk size as in etcd.
 const CHUNK_BYTES: usize = 32 * 1024;
@@ -44,6 +46,26 @@ pub(super) async fn create<B: Backend>(member: &ServerContext<B>, _: &Administra
         Err(_) => return Err(Refused::Timeout.into()),
     }
     member.maintenance().copier.create().await.map_err(to_status)
+}
+
+/// Catches up, so that the snapshot includes every acknowledged write, and then requires admin permission. In the other
+/// order, a member that lags behind `auth enable` would give later writes to anyone.
+///
+/// A recovery needs a snapshot most when there is no quorum, so this waits only briefly, and then warns.
+pub(super) async fn catch_up_and_authorize<B: Backend>(
+    member: &ServerContext<B>,
+    caller: Caller,
+) -> Result<Administrator, Status> {
+    let has_leader = member.driver().state().leader().is_some();
+    let is_current = has_leader && try_read_barrier(member, member.limits().election_timeout()).await;
+    let admin = Authorizer::new(member).require_admin_as_applied(caller).await?;
+    if !is_current {
+        let cause =
+            if has_leader { "no quorum has confirmed that this member is current" } else { "there is no leader" };
+        let hint = "unless the cluster has lost its quorum, save a snapshot from another member";
+        tracing::warn!(cause, revision = member.store().current(), hint, "the snapshot may lack recent writes");
+    }
+    Ok(admin)
 }
 
 fn to_status(error: CopyError) -> Status {

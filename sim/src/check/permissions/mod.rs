@@ -8,7 +8,7 @@
 //! - **Responses.** A response must be valid at some point between request and response. For a linearizable read or a
 //!   proposal, that point is after everything committed at request time, so a revocation takes effect once it is
 //!   acknowledged. Local operations (serializable reads, watch creation, listing a lease's keys, the permission to
-//!   compact or hash) are checked against the member's applied state. That state may be stale, but is no older than at
+//!   hash) are checked against the member's applied state. That state may be stale, but is no older than at
 //!   request time. A response with a revision was authorized while that revision was current.
 //! - **Denials.** A denied user lacked the permission at one of those points.
 //! - **Tokens.** A token becomes invalid when its user's password changes, its user is deleted, or authentication is
@@ -90,8 +90,7 @@ fn observation_of(operation: &Operation, user: &str) -> Option<AuthObservation> 
         Outcome::Refused(text) => AuthOutcome::from_error(text)?,
         Outcome::Rejected(..) | Outcome::Uncertain(_) => return None,
     };
-    let is_local =
-        super::linear::is_serializable(request) || matches!(request, KvRequest::HashKv(_) | KvRequest::Compact(_));
+    let is_local = super::linear::is_serializable(request) || matches!(request, KvRequest::HashKv(_));
     let view = if is_local { AuthView::Local(*member_index) } else { AuthView::Linearizable };
     let user = user.to_owned();
     let needs = needs::for_request(request);

@@ -21,10 +21,44 @@ type Tokens struct {
 	mu       sync.Mutex
 	latest   map[string]string
 	previous map[string]string
+	// superseded holds the tokens from before a password change or a deletion, and lostPassword the users that had one.
+	superseded   map[string]bool
+	lostPassword map[string]bool
 }
 
 // NewTokens returns an empty set of tokens.
-func NewTokens() *Tokens { return &Tokens{latest: map[string]string{}, previous: map[string]string{}} }
+func NewTokens() *Tokens {
+	return &Tokens{
+		latest: map[string]string{}, previous: map[string]string{},
+		superseded: map[string]bool{}, lostPassword: map[string]bool{},
+	}
+}
+
+// supersede records that the user's password has changed, or that the user was deleted.
+func (t *Tokens) supersede(name string) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.superseded[t.latest[name]], t.superseded[t.previous[name]], t.lostPassword[name] = true, true, true
+}
+
+func (t *Tokens) hasLostPassword(name string) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.lostPassword[name]
+}
+
+// isSuperseded reports whether the token that a script refers to is older than its user's password.
+func (t *Tokens) isSuperseded(token string) bool {
+	headers, _ := metadata.FromOutgoingContext(t.withToken(context.Background(), token))
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, values := range headers {
+		if t.superseded[strings.TrimPrefix(values[0], "Bearer ")] {
+			return true
+		}
+	}
+	return false
+}
 
 // Forget discards all tokens, since restarted members no longer recognize them.
 func (t *Tokens) Forget() {
