@@ -163,12 +163,9 @@ fn with_token<T>(message: T, token: &str) -> Request<T> {
     request
 }
 
-#[tokio::test]
-async fn lock_checks_permissions_and_wait_outlives_its_token() {
-    let directory = tempfile::tempdir().unwrap();
-    let test_dir = TestDir::new(directory.path()).with_args(&["--auth-token-ttl=1", "--bcrypt-cost=4"]);
-    let (_member, _client) = test_dir.start().await;
-    let mut auth = AuthClient::new(channel(&test_dir));
+/// Adds root, and a worker that may take the lock `job`. Each has its name as its password.
+async fn enable_auth(test_dir: &TestDir) {
+    let mut auth = AuthClient::new(channel(test_dir));
     for name in ["root", "worker"] {
         let user = pb::AuthUserAddRequest { name: name.into(), password: name.into(), ..Default::default() };
         auth.user_add(user).await.unwrap();
@@ -179,10 +176,62 @@ async fn lock_checks_permissions_and_wait_outlives_its_token() {
     let permission_request = pb::AuthRoleGrantPermissionRequest { name: "worker".into(), perm: Some(perm) };
     auth.role_grant_permission(permission_request).await.unwrap();
     auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
-    let log_in = async |name: &str| {
-        let request = pb::AuthenticateRequest { name: name.into(), password: name.into() };
-        AuthClient::new(channel(&test_dir)).authenticate(request).await.unwrap().into_inner().token
-    };
+}
+
+async fn token_of(test_dir: &TestDir, name: &str) -> String {
+    let request = pb::AuthenticateRequest { name: name.into(), password: name.into() };
+    AuthClient::new(channel(test_dir)).authenticate(request).await.unwrap().into_inner().token
+}
+
+#[tokio::test]
+async fn waiter_that_loses_its_password_or_role_is_refused_and_blocks_nobody() {
+    for (changes_password, error) in
+        [(true, "etcdserver: invalid auth token"), (false, "etcdserver: permission denied")]
+    {
+        let directory = tempfile::tempdir().unwrap();
+        let test_dir = TestDir::new(directory.path()).with_args(&["--bcrypt-cost=4"]);
+        let (_member, mut kv) = test_dir.start().await;
+        grant(&test_dir, 1..=3).await;
+        enable_auth(&test_dir).await;
+        let root = token_of(&test_dir, "root").await;
+        let lock = |lease, token: &str| {
+            let request = with_token(LockRequest { name: "job".into(), lease }, token);
+            let mut client = LockClient::new(channel(&test_dir));
+            tokio::spawn(async move { client.lock(request).await })
+        };
+        let held = lock(1, &root).await.unwrap().unwrap().into_inner();
+        let waiter = lock(2, &token_of(&test_dir, "worker").await);
+        let waiting_key = || with_token(pb::RangeRequest { key: "job/2".into(), ..Default::default() }, &root);
+        while kv.range(waiting_key()).await.unwrap().get_ref().count == 0 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+
+        let mut auth = AuthClient::new(channel(&test_dir));
+        if changes_password {
+            let change = pb::AuthUserChangePasswordRequest {
+                name: "worker".into(),
+                password: "new".into(),
+                ..Default::default()
+            };
+            auth.user_change_password(with_token(change, &root)).await.unwrap();
+        } else {
+            let revocation = pb::AuthUserRevokeRoleRequest { name: "worker".into(), role: "worker".into() };
+            auth.user_revoke_role(with_token(revocation, &root)).await.unwrap();
+        }
+        LockClient::new(channel(&test_dir)).unlock(with_token(UnlockRequest { key: held.key }, &root)).await.unwrap();
+        assert_eq!(waiter.await.unwrap().unwrap_err().message(), error);
+        let next = tokio::time::timeout(Duration::from_secs(60), lock(3, &root)).await;
+        next.expect("the refused waiter has left its key").unwrap().unwrap();
+    }
+}
+
+#[tokio::test]
+async fn lock_checks_permissions_and_wait_outlives_its_token() {
+    let directory = tempfile::tempdir().unwrap();
+    let test_dir = TestDir::new(directory.path()).with_args(&["--auth-token-ttl=1", "--bcrypt-cost=4"]);
+    let (_member, _client) = test_dir.start().await;
+    enable_auth(&test_dir).await;
+    let log_in = async |name: &str| token_of(&test_dir, name).await;
     let lock = |name: &'static str, token: String| {
         let mut client = LockClient::new(channel(&test_dir));
         tokio::spawn(async move { client.lock(with_token(LockRequest { name: name.into(), lease: 0 }, &token)).await })

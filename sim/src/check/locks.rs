@@ -1,22 +1,53 @@
-//! Lock oracle: once a lock holder has written, no earlier holder writes again, even if it was paused, partitioned or
-//! learned late that its lease had expired.
+//! Lock oracles.
 //!
-//! The create revision of the lock key serves as a fencing token, and each later holder has a higher one. The tokens
-//! must therefore never decrease when writes are ordered by revision.
+//! **Mutual exclusion.** Two clients never hold the lock at the same time, unless the lease of one of them has ended.
+//!
+//! **Fencing.** Once a lock holder has written, no earlier holder writes again, even if it was paused, partitioned or
+//! learned late that its lease had expired. The create revision of the lock key serves as a fencing token, and each
+//! later holder has a higher one. The tokens must therefore never decrease when writes are ordered by revision.
 
 use std::collections::BTreeMap;
 
+use detcd_core::raft::{Entry, EntryKind};
 use detcd_proto::etcdserverpb as pb;
 use pb::compare::TargetUnion;
+use prost::Message as _;
 
+use super::log_progress::LogProgress;
 use super::rows::{Change, Rows};
 use super::{Invariant, Violation};
-use crate::record::{History, KvRequest, KvResponse, Operation, Outcome, revision_of};
+use crate::record::{History, KvRequest, KvResponse, LockHold, Operation, Outcome, revision_of};
 
 /// The name of the lock.
 pub const LOCK: &[u8] = b"a-lock";
 /// The key that the lock protects.
 pub const GUARDED: &[u8] = b"b-guarded";
+
+/// Checks that the holds do not overlap. `log` is the committed log, and `progress` says when it was committed.
+///
+/// # Errors
+/// A client was granted the lock while another held it, and the leases of both were alive.
+pub fn check_exclusion(holds: &[LockHold], log: &[Entry], progress: &LogProgress) -> Result<(), Violation> {
+    let mut revoked_at: BTreeMap<i64, u64> = BTreeMap::new();
+    for entry in log.iter().filter(|entry| !holds.is_empty() && entry.kind == EntryKind::Normal) {
+        let request = pb::InternalRaftRequest::decode(entry.payload.clone()).unwrap_or_default();
+        if let Some(revoke) = request.lease_revoke {
+            revoked_at.entry(revoke.id).or_insert(entry.index.0);
+        }
+    }
+    for later in holds {
+        let committed = progress.committed_by(later.granted);
+        let is_alive = |hold: &LockHold| revoked_at.get(&hold.lease).is_none_or(|index| committed < *index);
+        let overlaps = |earlier: &&LockHold| {
+            earlier.client != later.client && (earlier.granted..earlier.released).contains(&later.granted)
+        };
+        if let Some(earlier) = holds.iter().filter(overlaps).find(|earlier| is_alive(earlier) && is_alive(later)) {
+            let message = format!("the lock had two holders: {earlier:?} and {later:?}");
+            return Err(Violation::new(Invariant::Lock, message).with_time(later.granted));
+        }
+    }
+    Ok(())
+}
 
 /// Checks all writes made under the lock.
 ///
@@ -56,12 +87,12 @@ pub fn guarded_write(operation: &Operation) -> Option<(i64, (i64, &Operation))> 
     }
 }
 
-/// Whether the lock service, rather than an explicit client request, wrote this revision by creating or deleting a
-/// contender's key.
+/// Whether the lock service, rather than an explicit client request, wrote this revision by creating, claiming or
+/// deleting a contender's key.
 #[must_use]
 pub fn is_lock_service_write(rows: &Rows, revision: i64) -> bool {
     let is_lock_change = |change: &Change| match change {
-        Change::Put(kv) => kv.key.starts_with(LOCK) && kv.value.is_empty() && kv.lease != 0 && kv.version == 1,
+        Change::Put(kv) => kv.key.starts_with(LOCK) && kv.value.is_empty() && kv.lease != 0,
         Change::Delete(key) => key.starts_with(LOCK),
     };
     matches!(rows.changes.get(&revision).map(Vec::as_slice), Some([change]) if is_lock_change(change))

@@ -1,5 +1,5 @@
 //! Clients that acquire a lock through the lock service, write while holding it, and release it. Some stall, die or
-//! lose their lease first.
+//! lose their lease first. Some call with short deadlines, and retry with the same lease through the next member.
 //!
 //! Each write is a transaction guarded by the create revision of the lock key, so the history contains everything that
 //! [`crate::check::locks`] checks.
@@ -21,8 +21,11 @@ use super::link::Link;
 use super::{NO_RESPONSE, REQUEST_TIMEOUT};
 use crate::check::locks::{GUARDED, LOCK};
 use crate::random::{chance, pick};
+use crate::record::leases::now;
 use crate::record::timeline::TraceEvent;
-use crate::record::{KvRequest, KvResponse, Outcome};
+use crate::record::{KvRequest, KvResponse, LockHold, Outcome};
+
+const ACQUIRE_TIMEOUT_MAX: Duration = Duration::from_secs(20);
 
 /// A client that contends for the lock.
 pub struct Locker {
@@ -56,14 +59,12 @@ impl Locker {
         if !matches!(tokio::time::timeout(REQUEST_TIMEOUT, self.link.lease_grant(&grant)).await, Ok(Ok(_))) {
             return;
         }
-        // Some clients time out early and leave the other waiters queued.
-        let timeout_millis = if chance(&mut self.rng, 300) { self.rng.draw(1, 1_000) } else { 20_000 };
-        let result = tokio::time::timeout(Duration::from_millis(timeout_millis), self.acquire(lease)).await;
-        let client = self.id;
-        self.context.trace.log(|| format!("locker {client}: lease {lease} {result:?}"));
-        let key = if let Ok(Ok(key)) = result { key } else { Bytes::new() };
+        let key = self.acquire_with_retries(lease).await.unwrap_or_default();
         if !key.is_empty() {
+            let granted = now();
             self.hold(&key).await;
+            let hold = LockHold { client: self.id, lease, granted, released: now() };
+            self.context.recorder.lock().lock_holds.push(hold);
         }
         // A client that dies sends nothing, so its lock remains until the lease expires.
         match self.rng.draw(0, 9) {
@@ -78,14 +79,20 @@ impl Locker {
         }
     }
 
-    /// Returns the key that holds the lock. An election of the same name shares the lock's queue.
-    async fn acquire(&self, lease: i64) -> Result<Bytes, Status> {
-        let name = Bytes::from_static(LOCK);
-        if self.id.is_multiple_of(2) {
-            return Ok(self.link.lock(&LockRequest { name, lease }).await?.key);
+    /// Returns the key that holds the lock, or `None` if the client gives up and leaves the other waiters queued.
+    async fn acquire_with_retries(&mut self, lease: i64) -> Option<Bytes> {
+        let (calls, deadline_millis_max) =
+            pick(&mut self.rng, &[(1, 1_000), (1, 40_000), (1, 40_000), (30, 100), (60, 10)]);
+        for _ in 0..calls {
+            let deadline = Duration::from_millis(self.rng.draw(1, deadline_millis_max)).min(ACQUIRE_TIMEOUT_MAX);
+            let result = tokio::time::timeout(deadline, acquire(&self.link, self.id, lease)).await;
+            let client = self.id;
+            self.context.trace.log(|| format!("locker {client}: lease {lease} {result:?}"));
+            if let Ok(Ok(key)) = result {
+                return Some(key);
+            }
         }
-        let response = self.link.campaign(&CampaignRequest { name, lease, value: Bytes::new() }).await?;
-        Ok(response.leader.expect("a won campaign has a leader key").key)
+        None
     }
 
     /// Writes a few times while it holds the lock. Between writes it may sleep for longer than the lease's TTL.
@@ -142,4 +149,15 @@ impl Locker {
         self.context.recorder.end(client, self.link.member(), op, invoked, outcome.clone());
         outcome
     }
+}
+
+/// Makes one call, and returns the key that holds the lock. Half of the clients campaign instead, because an election
+/// of the same name shares the lock's queue.
+pub(crate) async fn acquire(link: &Link, client: u64, lease: i64) -> Result<Bytes, Status> {
+    let name = Bytes::from_static(LOCK);
+    if client.is_multiple_of(2) {
+        return Ok(link.lock(&LockRequest { name, lease }).await?.key);
+    }
+    let response = link.campaign(&CampaignRequest { name, lease, value: Bytes::new() }).await?;
+    Ok(response.leader.expect("a won campaign has a leader key").key)
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use detcd_proto::etcdserverpb as pb;
 use detcd_sim::check::{Invariant, locks};
+use detcd_sim::cluster::lock_retries::{run_abandoned_call, run_retries};
 use detcd_sim::record::{History, KvRequest, KvResponse, Operation, Outcome, Recorder, Trace, TraceOutput};
 use detcd_sim::run::run_into;
 use detcd_sim::scenario::options::{Kind, Options};
@@ -49,4 +50,28 @@ fn lock_oracle_rejects_write_by_previous_holder() {
     };
     assert_eq!(violated(&[(5, 2), (9, 3), (6, 2), (10, 3)]), None);
     assert_eq!(violated(&[(5, 2), (7, 3), (8, 2)]), Some(Invariant::Lock));
+}
+
+/// `LOCK_RETRIES=1000 SEED=1` runs a campaign.
+#[test]
+fn retried_calls_never_give_the_lock_two_holders() {
+    crate::liveness::run_seeds("LOCK_RETRIES", 15, |seed, output| run_retries(seed, None, output));
+}
+
+#[test]
+fn call_whose_first_write_times_out_leaves_no_key() {
+    (1..=8).try_for_each(|seed| run_abandoned_call(seed, None)).unwrap();
+}
+
+#[cfg(mutants)]
+#[test]
+fn broken_lock_cleanup_is_detected() {
+    use detcd_io::mutants::Mutant::{LateKeyKept, SharedKeyNotClaimed};
+    use detcd_sim::mutants::Mutant::Io;
+
+    let is_detected = |result: Result<(), detcd_sim::check::Violation>| {
+        result.is_err_and(|violation| violation.invariant == Invariant::Lock)
+    };
+    assert!((1..=15).any(|seed| is_detected(run_retries(seed, Some(Io(SharedKeyNotClaimed)), TraceOutput::Discard))));
+    assert!((1..=8).any(|seed| is_detected(run_abandoned_call(seed, Some(Io(LateKeyKept))))));
 }

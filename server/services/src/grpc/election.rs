@@ -15,9 +15,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::ownership::{
-    AcquireRequest, ContenderKey, Owners, oldest_key_request, prefix, prefix_end, to_service_error, watch_request,
-};
+use super::ownership::{AcquireRequest, ContenderKey, Owners, to_service_error};
+use super::ownership_requests::{oldest_key_request, prefix, prefix_end, watch_request};
 use crate::auth::Authorizer;
 use crate::context::{ServerContext, respond};
 use crate::request::caller::Caller;

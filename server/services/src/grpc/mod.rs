@@ -11,6 +11,7 @@ pub mod lease;
 pub mod lock;
 pub mod maintenance;
 mod ownership;
+mod ownership_requests;
 mod snapshot;
 mod stream_chunk;
 pub mod watch;

@@ -4,9 +4,22 @@
 //! key ends with the ID of its lease. All operations take the normal client request paths with the caller's identity.
 //! No state is kept here, so any member can determine the owner from its store.
 //!
+//! # Calls that share a key
+//!
+//! A client whose call times out calls again with the same lease, perhaps through another member. Both calls then use
+//! the same key. The first call must delete that key, or it would block everyone if the client gives up. But it must
+//! not delete the key once the second call has been granted, and its delete can be delayed for any length of time.
+//!
+//! So each delete carries a condition that a grant makes false for good:
+//!
+//! - Any call may delete the key while an older key exists, because no call can have been granted yet.
+//! - The call that created the key may also delete it while the key's version is still 1. Any other call *claims* the
+//!   key before it is granted, by writing it again.
+//!
 //! Invariants:
 //! - A caller is reported as the owner only if no older key remains and its own key still existed after that check.
-//! - A call that ends in any other way deletes its key.
+//! - Once a call is reported as the owner, no other call deletes its key.
+//! - A call that ends in any other way deletes its key, unless another call may have been granted it.
 //! - An owner proves that it still owns the name by comparing its key's create revision in the transaction that depends
 //!   on it.
 
@@ -15,26 +28,34 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use detcd_common::status::{self, Refused};
+use detcd_core::auth::ROOT;
+use detcd_core::ids::LeaseId;
 use detcd_core::mvcc::KeyValue;
-use detcd_core::watch::{Create, Filter, WatchOptions};
+use detcd_core::reply::{Rejected, Reply};
+use detcd_core::watch::Filter;
+use detcd_io::codec::entry::encode_noop;
 use detcd_io::codec::request;
 use detcd_io::handle::ProposeError;
 use detcd_io::limits;
 use detcd_io::mutants::mutated;
 use detcd_io::store::backend::Backend;
 use detcd_proto::{etcdserverpb as pb, mvccpb};
-use pb::range_request::{SortOrder, SortTarget};
+use pb::range_request::SortOrder;
 use pb::request_op::Request as Op;
-use pb::response_op::Response as OpResponse;
 use tokio::sync::{Semaphore, oneshot};
 use tonic::{Code, Response, Status};
 
 use super::kv::KvService;
 use super::lease::LeaseService;
+use super::ownership_requests::{
+    compare_create_revision, contender_key, delete, first_kv, oldest_key_request, ops, watch_request, when,
+    withdrawal_by_creator, withdrawal_while_waiting,
+};
 use crate::auth::Authorizer;
 use crate::context::ServerContext;
 use crate::reply::Ranges;
-use crate::request::caller::Caller;
+use crate::request::caller::{Caller, Principal};
+use crate::request::receipt::Receipt;
 use crate::task;
 use crate::watch::local::watch;
 
@@ -82,11 +103,29 @@ type AcquireResult = Result<Option<Ownership>, Status>;
 struct Enqueued {
     contender: ContenderKey,
     header: Option<pb::ResponseHeader>,
-    /// The key existed before this call.
-    already_existed: bool,
+    /// The key as an earlier call left it. `None` if this call created the key.
+    existing: Option<mvccpb::KeyValue>,
     is_oldest: bool,
-    /// The existing key's value differs from the requested one.
-    is_outdated: bool,
+}
+
+/// What a call has to clean up if it ends without being granted.
+enum Stake {
+    None,
+    /// The write that creates or finds the key is in flight.
+    Proposed {
+        key: Bytes,
+        receipt: Receipt,
+    },
+    /// This call created the key.
+    Created {
+        key: Bytes,
+        create_revision: i64,
+    },
+    /// Another call with the same lease created the key.
+    Shared {
+        key: Bytes,
+        create_revision: i64,
+    },
 }
 
 impl<B> Clone for Owners<B> {
@@ -116,33 +155,60 @@ impl<B: Backend> Owners<B> {
     }
 
     async fn contend(&self, caller: &Caller, request: AcquireRequest, mut sender: oneshot::Sender<AcquireResult>) {
-        let enqueued = match self.enqueue(caller, &request).await {
-            Ok(enqueued) => enqueued,
-            Err(status) => return drop(sender.send(Err(status))),
-        };
-        let caller = &Authorizer::new(&self.member).resolve_user(caller).await;
-        let contender = enqueued.contender.clone();
-        // If the caller already owned the name, the earlier call is responsible for the key.
-        let was_owned = enqueued.already_existed && enqueued.is_oldest;
+        let user = Authorizer::new(&self.member).resolve_user(caller).await;
+        let mut stake = Stake::None;
         let result = tokio::select! {
             biased;
             () = sender.closed() => Ok(None),
-            () = self.member.driver().shutting_down() => Err(Refused::Stopped.into()),
-            result = self.wait_for_ownership(caller, request, enqueued) => result,
+            result = self.queue_until_granted(caller, &user, &request, &mut stake) => result,
         };
-        let has_failed = result.is_err();
-        if has_failed {
-            // Delete the key before responding, because the client may retry with the same lease.
-            self.delete_abandoned(caller, &contender).await;
+        let cleanup = self.withdraw(&user, &request.name, stake);
+        if self.member.driver().is_shutting_down() && result.is_err() {
+            // The member keeps running only until its requests have ended.
+            let _ = tokio::time::timeout(self.member.limits().timeout, cleanup).await;
+            return drop(sender.send(result));
         }
-        if sender.send(result).is_err() && !has_failed && !was_owned {
-            self.delete_abandoned(caller, &contender).await;
+        let is_granted = matches!(result, Ok(Some(_)));
+        let is_delivered = sender.send(result).is_ok();
+        if !(is_granted && is_delivered) {
+            cleanup.await;
+        }
+    }
+
+    /// Joins the queue and waits for the name. Only the first write is made with the `caller`'s token. All later
+    /// requests are made as its `user`, because the wait can outlast the token.
+    async fn queue_until_granted(
+        &self,
+        caller: &Caller,
+        user: &Caller,
+        request: &AcquireRequest,
+        stake: &mut Stake,
+    ) -> AcquireResult {
+        let lease = self.lease_or_grant(caller, request.lease).await?;
+        let mut enqueued = self.enqueue(caller, request, lease, stake).await?;
+        loop {
+            let is_shared = enqueued.existing.is_some();
+            let ownership = self.member.until_shutdown(self.wait_for_ownership(user, request, enqueued)).await?;
+            if ownership.is_some() {
+                return Ok(ownership);
+            }
+            *stake = Stake::None;
+            if !is_shared || self.member.store().lease(LeaseId(lease)).is_none() {
+                return Ok(None);
+            }
+            // The call that created the key has ended and deleted it, but this one still wants the name.
+            enqueued = self.enqueue(user, request, lease, stake).await?;
         }
     }
 
     /// Creates the caller's key, or finds the existing one.
-    async fn enqueue(&self, caller: &Caller, request: &AcquireRequest) -> Result<Enqueued, Status> {
-        let lease = self.lease_or_grant(caller, request.lease).await?;
+    async fn enqueue(
+        &self,
+        caller: &Caller,
+        request: &AcquireRequest,
+        lease: i64,
+        stake: &mut Stake,
+    ) -> Result<Enqueued, Status> {
         let key = contender_key(&request.name, lease);
         let value = request.value.clone().unwrap_or_default();
         let put = pb::PutRequest { key: key.clone(), value, lease, ..pb::PutRequest::default() };
@@ -153,50 +219,77 @@ impl<B: Backend> Owners<B> {
             success: ops([Op::RequestPut(put), Op::RequestRange(oldest.clone())]),
             failure: ops([Op::RequestRange(own_range), Op::RequestRange(oldest)]),
         };
-        let response = self.txn(caller, txn).await?;
-        let existing = first_kv(&response, 0);
-        let create_revision = match existing {
+        let receipt = Receipt::default();
+        *stake = Stake::Proposed { key: key.clone(), receipt: receipt.clone() };
+        let response = self.txn(&Caller { receipt: Some(receipt), ..caller.clone() }, txn).await?;
+        let existing = first_kv(&response, 0).cloned();
+        let create_revision = match &existing {
             Some(kv) => kv.create_revision,
             None => response.header.as_ref().map_or(0, |header| header.revision),
         };
+        *stake = match existing {
+            Some(_) => Stake::Shared { key: key.clone(), create_revision },
+            None => Stake::Created { key: key.clone(), create_revision },
+        };
         Ok(Enqueued {
             contender: ContenderKey { key, lease, create_revision },
-            already_existed: existing.is_some(),
+            existing,
             is_oldest: first_kv(&response, 1).is_none_or(|kv| kv.create_revision == create_revision),
-            is_outdated: existing.zip(request.value.as_ref()).is_some_and(|(kv, value)| kv.value != *value),
             header: response.header,
         })
     }
 
-    async fn wait_for_ownership(&self, caller: &Caller, request: AcquireRequest, enqueued: Enqueued) -> AcquireResult {
-        let Enqueued { contender, header: enqueue_header, is_oldest, is_outdated, .. } = enqueued;
-        if let Some(value) = request.value.filter(|_| is_outdated)
-            && self.proclaim(caller, contender.clone(), value).await?.is_none()
+    async fn wait_for_ownership(&self, caller: &Caller, request: &AcquireRequest, enqueued: Enqueued) -> AcquireResult {
+        let Enqueued { contender, header: enqueue_header, existing, is_oldest } = enqueued;
+        let mut needs_claim = existing.as_ref().is_some_and(|kv| kv.version == 1);
+        if let Some((kv, value)) = existing.zip(request.value.clone())
+            && kv.value != value
         {
+            if self.proclaim(caller, contender.clone(), value).await?.is_none() {
+                return Ok(None);
+            }
+            needs_claim = false;
+        }
+        let mut acquire_header = enqueue_header;
+        if !is_oldest {
+            self.wait_for_older_keys(caller, &request.name, contender.create_revision).await?;
+            let own_range = pb::RangeRequest { key: contender.key.clone(), ..pb::RangeRequest::default() };
+            let (current, revision) = self.first_key(caller, own_range).await?;
+            if current.is_none_or(|kv| kv.created != contender.create_revision) {
+                return Ok(None);
+            }
+            acquire_header = Some(self.member.header(revision));
+        }
+        if mutated!(SharedKeyNotClaimed) {
+            needs_claim = false;
+        }
+        if needs_claim && !self.claim(caller, &contender).await? {
             return Ok(None);
         }
-        if is_oldest {
-            return Ok(Some(Ownership { contender, acquire_header: enqueue_header, enqueue_header }));
-        }
+        Ok(Some(Ownership { contender, enqueue_header, acquire_header }))
+    }
+
+    async fn wait_for_older_keys(&self, caller: &Caller, name: &Bytes, create_revision: i64) -> Result<(), Status> {
         loop {
             let sort_order = SortOrder::Descend.into();
-            let max_create_revision = contender.create_revision - 1;
-            let older = pb::RangeRequest { sort_order, max_create_revision, ..oldest_key_request(&request.name) };
+            let max_create_revision = create_revision - 1;
+            let older = pb::RangeRequest { sort_order, max_create_revision, ..oldest_key_request(name) };
             let (older, revision) = self.first_key(caller, older).await?;
-            let Some(older) = older else { break };
+            let Some(older) = older else { return Ok(()) };
             self.wait_for_delete(caller, older.key, revision).await?;
             if mutated!(TurnAfterOne) {
-                break;
+                return Ok(());
             }
         }
-        let own_range = pb::RangeRequest { key: contender.key.clone(), ..pb::RangeRequest::default() };
-        let (current, revision) = self.first_key(caller, own_range).await?;
-        let still_exists = current.is_some_and(|kv| kv.created == contender.create_revision);
-        Ok(still_exists.then(|| Ownership {
-            contender,
-            enqueue_header,
-            acquire_header: Some(self.member.header(revision)),
-        }))
+    }
+
+    /// Raises the key's version, so that the call that created it can no longer delete it. Returns false if the key was
+    /// deleted first.
+    async fn claim(&self, caller: &Caller, contender: &ContenderKey) -> Result<bool, Status> {
+        let ContenderKey { key, lease, create_revision } = contender.clone();
+        let put = pb::PutRequest { key: key.clone(), lease, ignore_value: true, ..pb::PutRequest::default() };
+        let request = when(compare_create_revision(key, create_revision), Op::RequestPut(put));
+        Ok(self.txn(caller, request).await?.succeeded)
     }
 
     /// Waits until a key that existed at `revision` is deleted, or until the watch can no longer tell whether it was.
@@ -206,19 +299,68 @@ impl<B: Backend> Owners<B> {
         watch(&self.member, caller, create, false).await?.next().await.map(drop)
     }
 
-    /// Deletes an abandoned key. If that does not succeed within the request timeout, the key expires with its lease.
-    async fn delete_abandoned(&self, caller: &Caller, contender: &ContenderKey) {
-        let delete = async {
-            while let Err(status) = self.resign(caller, contender.key.clone(), contender.create_revision).await {
-                let is_transient = matches!(status.code(), Code::Unavailable | Code::Unknown | Code::DeadlineExceeded);
-                if !is_transient || self.member.driver().is_closed() {
-                    return;
-                }
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
+    /// Deletes the key of a call that was not granted, unless another call may have been. There is no client left to
+    /// report a failure to, so it retries for as long as a retry can help.
+    async fn withdraw(&self, caller: &Caller, name: &Bytes, stake: Stake) {
+        let request = match stake {
+            Stake::None => return,
+            Stake::Proposed { key, receipt } => match self.late_create_revision(&receipt).await {
+                Some(create_revision) => withdrawal_by_creator(name, key, create_revision),
+                None => return,
+            },
+            Stake::Created { key, create_revision } => withdrawal_by_creator(name, key, create_revision),
+            Stake::Shared { key, create_revision } => withdrawal_while_waiting(name, key, create_revision),
         };
-        // There is no client left to report a failure to.
-        let _ = tokio::time::timeout(self.member.limits().timeout, delete).await;
+        let is_refused = !self.repeat_until_applied(caller, &request).await;
+        // The user was permitted to write this key, but may have lost that right since. The key would block everyone.
+        if is_refused && self.member.store().is_auth_enabled() {
+            let root = Principal::User { name: ROOT.to_owned(), credential: None };
+            self.repeat_until_applied(&Caller { principal: root, ..caller.clone() }, &request).await;
+        }
+    }
+
+    /// Returns false after an error that a retry cannot fix.
+    async fn repeat_until_applied(&self, caller: &Caller, request: &pb::TxnRequest) -> bool {
+        while let Err(status) = self.txn(caller, request.clone()).await {
+            let is_transient = matches!(status.code(), Code::Unavailable | Code::Unknown | Code::DeadlineExceeded)
+                || status.message() == status::rejected(Rejected::AuthOldRevision).1;
+            if !is_transient || self.member.driver().is_closed() {
+                return false;
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        true
+    }
+
+    /// Waits for a first write that has outlasted its call. Returns the key's revision if that write created the key.
+    async fn late_create_revision(&self, receipt: &Receipt) -> Option<i64> {
+        if mutated!(LateKeyKept) {
+            return None;
+        }
+        let applied = tokio::select! {
+            biased;
+            applied = receipt.applied() => applied?,
+            () = self.earlier_proposals_lost() => return None,
+        };
+        match applied.reply {
+            Ok(Reply::Txn(reply)) if reply.succeeded => Some(reply.revision),
+            Ok(_) | Err(_) => None,
+        }
+    }
+
+    /// Returns once a proposal that this member has made by now, and has not applied, is taken to be lost. Time alone
+    /// cannot tell, because a disk or a partition can delay a proposal for any time. So after the request timeout, the
+    /// member proposes no-ops until one of them has overtaken it.
+    async fn earlier_proposals_lost(&self) {
+        let (driver, timeout) = (self.member.driver(), self.member.limits().timeout);
+        tokio::time::sleep(timeout).await;
+        while !driver.is_closed() {
+            let ticket = driver.ticket();
+            if let Ok(Ok(_)) = tokio::time::timeout(timeout, driver.propose(ticket, encode_noop(ticket))).await {
+                return;
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
     }
 
     /// Returns `id`, or grants a new lease if it is zero.
@@ -239,12 +381,8 @@ impl<B: Backend> Owners<B> {
     ) -> Result<Option<pb::ResponseHeader>, Status> {
         let ContenderKey { key, lease, create_revision } = contender;
         let put = pb::PutRequest { key: key.clone(), value, lease, ..pb::PutRequest::default() };
-        let request = pb::TxnRequest {
-            compare: vec![compare_create_revision(key, create_revision)],
-            success: ops([Op::RequestPut(put)]),
-            failure: Vec::new(),
-        };
-        let response = self.txn(caller, request).await?;
+        let response =
+            self.txn(caller, when(compare_create_revision(key, create_revision), Op::RequestPut(put))).await?;
         Ok(response.header.filter(|_| response.succeeded))
     }
 
@@ -255,12 +393,7 @@ impl<B: Backend> Owners<B> {
         key: Bytes,
         create_revision: i64,
     ) -> Result<Option<pb::ResponseHeader>, Status> {
-        let delete = pb::DeleteRangeRequest { key: key.clone(), ..pb::DeleteRangeRequest::default() };
-        let request = pb::TxnRequest {
-            compare: vec![compare_create_revision(key, create_revision)],
-            success: ops([Op::RequestDeleteRange(delete)]),
-            failure: Vec::new(),
-        };
+        let request = when(compare_create_revision(key.clone(), create_revision), delete(key));
         Ok(self.txn(caller, request).await?.header)
     }
 
@@ -283,78 +416,4 @@ impl<B: Backend> Owners<B> {
 /// becomes `Unknown`, except for `DeadlineExceeded`.
 pub(super) fn to_service_error(status: Status) -> Status {
     if status.code() == Code::DeadlineExceeded { status } else { Status::unknown(status.message()) }
-}
-
-/// Builds the range request for the owner's key.
-pub(super) fn oldest_key_request(name: &Bytes) -> pb::RangeRequest {
-    pb::RangeRequest {
-        key: prefix(name),
-        range_end: prefix_end(name),
-        limit: 1,
-        sort_order: SortOrder::Ascend.into(),
-        sort_target: SortTarget::Create.into(),
-        ..pb::RangeRequest::default()
-    }
-}
-
-/// Builds a request to watch a range from revision `start`.
-pub(super) fn watch_request(key: Bytes, range_end: Bytes, start: i64, filter: Filter) -> Create {
-    let options = WatchOptions { filter, ..WatchOptions::default() };
-    Create { id: 0, key, range_end, start, options, progress_notify: false }
-}
-
-/// The common prefix of a name's keys.
-pub(super) fn prefix(name: &Bytes) -> Bytes {
-    [name, &b"/"[..]].concat().into()
-}
-
-/// The exclusive range end for that prefix.
-pub(super) fn prefix_end(name: &Bytes) -> Bytes {
-    [name, &b"0"[..]].concat().into()
-}
-
-/// The key for a lease. The ID is formatted as Go formats it: in hexadecimal, with a sign.
-fn contender_key(name: &Bytes, lease: i64) -> Bytes {
-    let sign = if lease < 0 { "-" } else { "" };
-    [name, format!("/{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat().into()
-}
-
-fn compare_create_revision(key: Bytes, revision: i64) -> pb::Compare {
-    use pb::compare::{CompareResult, CompareTarget, TargetUnion};
-    pb::Compare {
-        result: CompareResult::Equal.into(),
-        target: CompareTarget::Create.into(),
-        key,
-        range_end: Bytes::new(),
-        target_union: Some(TargetUnion::CreateRevision(revision)),
-    }
-}
-
-fn ops<const N: usize>(ops: [Op; N]) -> Vec<pb::RequestOp> {
-    ops.map(|op| pb::RequestOp { request: Some(op) }).into()
-}
-
-/// The first key of the range response at `index` in a transaction response.
-fn first_kv(response: &pb::TxnResponse, index: usize) -> Option<&mvccpb::KeyValue> {
-    match &response.responses.get(index)?.response {
-        Some(OpResponse::ResponseRange(range)) => range.kvs.first(),
-        _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn key_suffix_matches_go_hex_lease_id() {
-        let name = Bytes::from_static(b"a\xff");
-        let key = |lease| contender_key(&name, lease);
-        assert_eq!(key(0x7fff_0a0b), &b"a\xff/7fff0a0b"[..]);
-        assert_eq!(key(-0x2a), &b"a\xff/-2a"[..]);
-        assert_eq!(key(i64::MIN), &b"a\xff/-8000000000000000"[..]);
-        for lease in [1, -1, i64::MIN, i64::MAX] {
-            assert!(prefix(&name) < key(lease) && key(lease) < prefix_end(&name));
-        }
-    }
 }

@@ -11,6 +11,7 @@ use tonic::Request;
 
 use crate::request::certificate::{ClientCertificate, GatewayCertificate};
 use crate::request::header;
+use crate::request::receipt::Receipt;
 use crate::request::shedder::Sheddable;
 use crate::request::timeline::{Phase, Timeline};
 
@@ -30,12 +31,20 @@ pub struct Caller {
     pub(crate) timeline: Option<Timeline>,
     /// The common name behind a gateway request. It grants nothing, and serves only the audit log.
     pub(crate) gateway_name: Option<Arc<str>>,
+    /// Set if the caller needs the outcome of its proposal even after the request has ended.
+    pub(crate) receipt: Option<Receipt>,
 }
 
 impl Caller {
     /// The caller for a member's own requests and those it makes for a peer.
-    pub const MEMBER: Self =
-        Self { principal: Principal::Member, request_type: "", sheddable: None, timeline: None, gateway_name: None };
+    pub const MEMBER: Self = Self {
+        principal: Principal::Member,
+        request_type: "",
+        sheddable: None,
+        timeline: None,
+        gateway_name: None,
+        receipt: None,
+    };
 
     /// Extracts the caller from a request. A token takes precedence over a certificate, even if the token is invalid.
     pub(crate) fn from_request<T>(request: &Request<T>) -> Self {
@@ -55,13 +64,21 @@ impl Caller {
             sheddable,
             timeline: request.extensions().get().cloned(),
             gateway_name,
+            receipt: None,
         }
     }
 
     /// A client that sent a request of type `T` with this token, if any.
     pub fn with_token<T>(token: Option<&[u8]>) -> Self {
         let principal = Principal::Client { token: token.map(parse_token), common_name: None };
-        Self { principal, request_type: type_path::<T>(), sheddable: None, timeline: None, gateway_name: None }
+        Self {
+            principal,
+            request_type: type_path::<T>(),
+            sheddable: None,
+            timeline: None,
+            gateway_name: None,
+            receipt: None,
+        }
     }
 
     pub(crate) fn address(&self) -> Option<SocketAddr> {
@@ -80,7 +97,7 @@ impl Caller {
     pub fn token(&self) -> Option<&str> {
         match &self.principal {
             Principal::Client { token, .. } => token.as_deref(),
-            Principal::User(_) | Principal::Member => None,
+            Principal::User { .. } | Principal::Member => None,
         }
     }
 }
@@ -95,7 +112,11 @@ pub(crate) enum Principal {
         common_name: Option<Arc<str>>,
     },
     /// A user whose token was verified when a long-running request started.
-    User(String),
+    User {
+        name: String,
+        /// A digest of the password behind that token. `None` if no password was used.
+        credential: Option<String>,
+    },
     /// This member, or a peer that has already authorized its client.
     Member,
 }

@@ -6,6 +6,7 @@ pub mod diversion;
 pub mod header;
 pub(crate) mod memory_limit;
 pub mod overload;
+pub(crate) mod receipt;
 pub mod shedder;
 pub mod timeline;
 pub mod timeout;

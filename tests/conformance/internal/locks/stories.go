@@ -59,6 +59,10 @@ func (t *recorder) revokeRequest(lease int64) requestFunc {
 func holders(t *recorder) {
 	t.grant(0xa, 0xb, 0xc, 0xd, 0xe, 0xf)
 	t.send("first", t.lockRequest("job", 0xa))
+	// detcd writes a key that has only its first version before it grants it again (lock-retry).
+	t.send("rewrite the key", func(ctx context.Context) (proto.Message, error) {
+		return pb.NewKVClient(t.client.ActiveConnection()).Put(ctx, &pb.PutRequest{Key: []byte("job/a"), Lease: 0xa})
+	})
 	t.send("holder locks again", t.lockRequest("job", 0xa))
 	t.send("another lock", t.lockRequest("job/of/another", 0xa))
 	t.send("unlock the other lock", t.unlockRequest("job/of/another/a"))
@@ -154,8 +158,8 @@ func leaders(t *recorder) {
 	t.send("first", t.campaignRequest("team", 1, "one"))
 	first := &v3electionpb.LeaderKey{Name: []byte("team"), Key: []byte("team/1"), Rev: 2, Lease: 1}
 	t.send("leader", t.leader("team"))
-	t.send("leader campaigns again", t.campaignRequest("team", 1, "one"))
 	t.send("the leader with another value", t.campaignRequest("team", 1, "uno"))
+	t.send("leader campaigns again", t.campaignRequest("team", 1, "uno"))
 	t.send("leader", t.leader("team"))
 	t.send("proclaim", t.proclaimRequest(first, "due"))
 	t.send("leader", t.leader("team"))
