@@ -17,7 +17,8 @@ use crate::reply::{Rejected, Reply};
 /// needs no view, so it can also be used to derive the membership from a Raft log.
 #[must_use]
 pub fn conf_change(membership: &Membership, change: ConfChange) -> Step {
-    let ConfChange { node, kind, .. } = change;
+    let ConfChange { node, kind, learners_max, .. } = change;
+    let learners_max = learners_max.unwrap_or_else(|| membership.learners_max());
     if membership.is_removed(node) {
         return Step::reject(Rejected::MemberRemoved);
     }
@@ -29,7 +30,7 @@ pub fn conf_change(membership: &Membership, change: ConfChange) -> Step {
         ConfChangeKind::AddLearner(member) => {
             // A duplicate ID or peer URL takes precedence over the learner limit.
             match add(membership, Member { is_learner: true, ..member }) {
-                Step::Done(outcome) if outcome.reply.is_ok() && membership.learners_max() <= membership.learners() => {
+                Step::Done(outcome) if outcome.reply.is_ok() && learners_max <= membership.learners() => {
                     Step::reject(Rejected::TooManyLearners)
                 }
                 step => step,

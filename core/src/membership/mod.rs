@@ -11,9 +11,12 @@ pub mod reconfig;
 
 use alloc::collections::{BTreeMap, BTreeSet};
 
-use crate::ids::MemberId;
+use crate::ids::{MemberId, Term};
 use crate::types::Write;
 pub use crate::types::membership::{ConfChange, ConfChangeKind, Downgrade, Member, Version};
+
+/// The term of the entries that a bootstrap or a restore writes. Every leader has a later term.
+pub const BOOTSTRAP_TERM: Term = Term(1);
 
 /// The current members, the removed members and the cluster version.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
@@ -62,7 +65,7 @@ impl Membership {
         self.members.values().filter(|member| member.is_learner).count()
     }
 
-    /// The learner limit. It is not replicated: as in etcd, all members must be started with the same value.
+    /// This member's learner limit. It is not replicated, so apply prefers the limit that a change carries.
     #[must_use]
     pub const fn learners_max(&self) -> usize {
         self.learners_max

@@ -113,6 +113,16 @@ impl Raft {
         matches!(&self.role, Role::Leader(leader) if self.applied < leader.pending_change)
     }
 
+    /// Whether this member leads, and a membership change that was decided on the state at index `applied` would meet
+    /// that same configuration if it were appended now. False while another change is in progress.
+    ///
+    /// Raft keeps any single change safe, but does not check that the cluster can still form a quorum after it. A host
+    /// that checks this before it proposes can use this method to find out whether its check still holds.
+    #[must_use]
+    pub fn is_configuration_current(&self, applied: Index) -> bool {
+        matches!(&self.role, Role::Leader(leader) if leader.pending_change <= applied) && !self.has_pending_change()
+    }
+
     /// Whether the limit on uncommitted bytes is reached. Checked before appending, so a single large entry is never
     /// blocked.
     fn is_full(&self) -> bool {

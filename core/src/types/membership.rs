@@ -71,6 +71,9 @@ pub struct ConfChange {
     /// The affected member.
     pub node: MemberId,
     pub kind: ConfChangeKind,
+    /// The learner limit that the proposer checked. `None` in the entries of etcd and of earlier releases, for which
+    /// each member uses its own limit.
+    pub learners_max: Option<usize>,
 }
 
 /// The kinds of membership change that etcd logs.

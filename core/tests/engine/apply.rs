@@ -214,7 +214,8 @@ fn member(id: u64, url: &str) -> Member {
 }
 
 fn add(store: &Store, member: Member) -> Step {
-    let change = ConfChange { id: Ticket(0), node: member.id, kind: ConfChangeKind::AddVoter(member) };
+    let change =
+        ConfChange { id: Ticket(0), node: member.id, kind: ConfChangeKind::AddVoter(member), learners_max: None };
     advance_to_end(store, ApplyRun::begin_conf_change(change), &[1])
 }
 
@@ -246,7 +247,7 @@ fn members_join_publish_and_agree_on_a_version() {
 }
 
 fn change(store: &Store, node: u64, kind: ConfChangeKind) -> Outcome {
-    let change = ConfChange { id: Ticket(1), node: MemberId(node), kind };
+    let change = ConfChange { id: Ticket(1), node: MemberId(node), kind, learners_max: None };
     match advance_to_end(store, ApplyRun::begin_conf_change(change), &[1]) {
         Step::Done(outcome) => outcome,
         step => panic!("not applied: {step:?}"),
@@ -281,8 +282,12 @@ fn invalid_membership_changes_are_rejected() {
     let wider = Store { membership, ..Store::default() };
     let added = change(&wider, 6, ConfChangeKind::AddLearner(member(6, "http://z")));
     assert!(matches!(added.reply, Ok(Reply::Members(members)) if members.len() == 3));
-    let mismatched =
-        ConfChange { id: Ticket(1), node: MemberId(9), kind: ConfChangeKind::AddVoter(member(8, "http://z")) };
+    let mismatched = ConfChange {
+        id: Ticket(1),
+        node: MemberId(9),
+        kind: ConfChangeKind::AddVoter(member(8, "http://z")),
+        learners_max: None,
+    };
     let step = advance_to_end(&store, ApplyRun::begin_conf_change(mismatched), &[1]);
     assert!(matches!(step, Step::Unsupported(_)), "{step:?}");
 }

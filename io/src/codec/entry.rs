@@ -221,6 +221,7 @@ fn role_command(request: &pb::InternalRaftRequest) -> Option<AuthCommand> {
 /// # Errors
 /// [`EntryDecodeError`]: the member must stop.
 pub fn decode_conf_change(payload: Bytes) -> Result<ConfChange, EntryDecodeError> {
+    let learners_max = super::conf_change::Checked::decode(&payload).map(|checked| checked.learners_max);
     let change = raftpb::ConfChange::decode(payload)?;
     let invalid = |reason: &str| EntryDecodeError::ConfChange(reason.to_owned());
     let node = MemberId(change.node_id.unwrap_or(0));
@@ -242,7 +243,7 @@ pub fn decode_conf_change(payload: Bytes) -> Result<ConfChange, EntryDecodeError
         ConfChangeKind::AddVoter(member) | ConfChangeKind::AddLearner(member) if member.id != node => {
             Err(invalid("the context has a different member ID"))
         }
-        _ => Ok(ConfChange { id: Ticket(change.id.unwrap_or(0)), node, kind }),
+        _ => Ok(ConfChange { id: Ticket(change.id.unwrap_or(0)), node, kind, learners_max }),
     }
 }
 

@@ -9,6 +9,7 @@ use detcd_common::status::{self, Refused};
 use detcd_core::auth::AuthInfo;
 use detcd_core::ids::Ticket;
 use detcd_core::raft::Refusal;
+use detcd_core::reply::Reply;
 use detcd_io::clock::Instant;
 use detcd_io::codec::entry::{self, Field};
 use detcd_io::handle::{Applied, ProposeError};
@@ -75,6 +76,10 @@ impl<'a, B: Backend> Proposer<'a, B> {
         field: Field,
         message: &impl prost::Message,
     ) -> Result<Applied, Status> {
+        if field == Field::LeaseRevoke {
+            // Boxed, so that it does not enlarge the future of every put.
+            Box::pin(Authorizer::new(self.member).catch_up_for_admin_token(caller)).await?;
+        }
         let info = Authorizer::new(self.member)
             .identify(caller)
             .await
@@ -117,7 +122,7 @@ impl<'a, B: Backend> Proposer<'a, B> {
         let is_urgent = field == Field::LeaseRevoke && self.member.limits().prioritize_revokes;
         let is_data =
             matches!(field, Field::Put | Field::Txn | Field::DeleteRange | Field::LeaseGrant | Field::LeaseRevoke);
-        let sheddable = caller.sheddable.filter(|_| is_data && !is_urgent);
+        let sheddable = caller.sheddable.filter(|_| is_data && !is_urgent && self.member.shedder().is_enabled());
         // Pinned here so that it is stored once, instead of in every future that it is passed to.
         let proposal = pin!(self.propose_to_leader(caller, ticket, &payload, is_urgent, sheddable, &leaderless));
         caller.enter(Phase::Unanswered);
@@ -133,40 +138,49 @@ impl<'a, B: Backend> Proposer<'a, B> {
 
     /// Proposes a membership change and waits until this member has applied it.
     ///
+    /// `check_and_encode` runs before each attempt, because another change may have been applied since the last one.
+    ///
     /// # Errors
-    /// etcd's status for a proposal that timed out or was refused.
-    pub async fn propose_change(
+    /// The outer error is etcd's status for a proposal that timed out or was refused by Raft. The inner one is that of
+    /// `check_and_encode`.
+    pub async fn propose_change<E>(
         &self,
         _: &Administrator,
-        encode: impl FnOnce(Ticket) -> Bytes,
-    ) -> Result<Applied, Status> {
-        let ticket = self.member.driver().ticket();
-        let payload = encode(ticket);
+        check_and_encode: impl Fn(Ticket) -> Result<Bytes, E>,
+    ) -> Result<Result<Applied, E>, Status> {
+        let driver = self.member.driver();
+        // A change that fails its first check is not counted as a proposal.
+        if let Err(refusal) = check_and_encode(driver.ticket()) {
+            return Ok(Err(refusal));
+        }
         let leaderless = AtomicBool::new(false);
         let proposal = async {
             loop {
                 wait_for_leader(&leaderless, || self.lacks_leader()).await;
-                let propose = || self.member.driver().propose_change(ticket, payload.clone());
-                match overload::retry(propose).await {
-                    // Nothing was appended, so it is safe to retry. The blocking condition is short-lived.
+                let ticket = driver.ticket();
+                let payload = match check_and_encode(ticket) {
+                    Ok(payload) => payload,
+                    Err(refusal) => return Ok(Err(refusal)),
+                };
+                // Another attempt follows only if the change was not appended.
+                match overload::retry(|| driver.propose_change(ticket, payload.clone())).await {
+                    Ok(applied) if was_change_outdated(&applied) => {}
                     Err(ProposeError::Refused(
                         reason @ (Refusal::NoLeader | Refusal::ChangePending | Refusal::Transferring),
-                    )) => {
-                        leaderless.store(reason == Refusal::NoLeader, Ordering::Relaxed);
-                        tokio::time::sleep(LEADER_POLL).await;
-                    }
-                    result => return result,
+                    )) => leaderless.store(reason == Refusal::NoLeader, Ordering::Relaxed),
+                    result => return result.map(Ok),
                 }
+                tokio::time::sleep(LEADER_POLL).await;
             }
         };
         self.wait_for_apply(proposal, &leaderless).await
     }
 
-    async fn wait_for_apply(
+    async fn wait_for_apply<T>(
         &self,
-        proposal: impl Future<Output = Result<Applied, ProposeError>>,
+        proposal: impl Future<Output = Result<T, ProposeError>>,
         leaderless: &AtomicBool,
-    ) -> Result<Applied, Status> {
+    ) -> Result<T, Status> {
         let mut pending = PendingProposal::new(self.member.driver().state(), self.member.counters());
         let started = Instant::now();
         if mutated!(TimeoutRetryable) {
@@ -233,9 +247,10 @@ impl<'a, B: Backend> Proposer<'a, B> {
         let mut backoff = FIRST_LEADER_POLL;
         loop {
             wait_for_leader(leaderless, || self.lacks_leader()).await;
-            let result = match is_urgent {
-                true => driver.propose_urgently(ticket, payload.clone(), None).await,
-                false => overload::retry(|| driver.propose(ticket, payload.clone())).await,
+            let result = match &caller.receipt {
+                Some(receipt) => overload::retry(|| receipt.propose(driver, ticket, payload.clone())).await,
+                None if is_urgent => driver.propose_urgently(ticket, payload.clone(), None).await,
+                None => overload::retry(|| driver.propose(ticket, payload.clone())).await,
             };
             match result {
                 // Nothing was appended or forwarded, so a retry cannot apply it twice.
@@ -256,6 +271,11 @@ impl<'a, B: Backend> Proposer<'a, B> {
             }
         }
     }
+}
+
+/// Whether the leader has replaced a membership change with a no-op, because another change overtook it.
+pub(crate) const fn was_change_outdated(applied: &Applied) -> bool {
+    matches!(applied.reply, Ok(Reply::Alarms(_)))
 }
 
 /// Clients retry the error of a `leaderless` proposal, so the flag must be clear while the driver may accept it.

@@ -35,7 +35,10 @@ const DIFFERENCES: [(&str, &str); 7] = [
     ),
     ("cors=http", "--cors: requests from other origins are rejected, whereas etcd executes them"),
     ("memory-mlock=true", "--memory-mlock locks all touched pages, and needs an unlimited memlock limit"),
-    ("LeaseCheckpoint", "the LeaseCheckpoint gates have no effect: remaining TTLs are always checkpointed"),
+    (
+        "LeaseCheckpoint",
+        "the LeaseCheckpoint gates have no effect: remaining TTLs are checkpointed once no member runs etcd",
+    ),
 ];
 const GO_VARIABLES: [&str; 5] = ["GOMAXPROCS", "GOGC", "GOMEMLIMIT", "GODEBUG", "GOTRACEBACK"];
 

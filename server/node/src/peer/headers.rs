@@ -4,7 +4,7 @@
 //! without a response.
 
 use axum::http::HeaderMap;
-use axum::http::header::{HeaderName, HeaderValue};
+use axum::http::header::{HeaderName, HeaderValue, USER_AGENT};
 use axum::http::request::Builder;
 use detcd_common::program::VERSION;
 use detcd_core::ids::MemberId;
@@ -22,6 +22,8 @@ const SNAPSHOT_FORMAT: HeaderName = HeaderName::from_static("x-detcd-snapshot-fo
 const ROWS: &str = "rows";
 /// detcd extension: present in the stream requests of a member that supports fast failover.
 pub(super) const FAST_FAILOVER: HeaderName = HeaderName::from_static("x-detcd-fast-failover");
+/// detcd extension: present in a posted message or a stream response if its recipient has published its attributes.
+pub(super) const RECIPIENT_STARTED: HeaderName = HeaderName::from_static("x-detcd-recipient-started");
 
 /// The oldest supported peer version.
 const VERSION_MIN: &str = "3.0.0";
@@ -112,6 +114,11 @@ pub(super) fn add_identity(request: Builder, member: MemberId, cluster: u64, pee
         .header(CLUSTER, id_value(cluster))
         .header(PEER_URLS, peer_urls.clone())
         .header(SNAPSHOT_FORMAT, HeaderValue::from_static(ROWS))
+}
+
+/// Whether a request comes from etcd, which sends Go's user agent. No detcd release sends one.
+pub(super) fn is_from_etcd(headers: &HeaderMap) -> bool {
+    text(headers, &USER_AGENT).is_some_and(|agent| agent.starts_with("Go-http-"))
 }
 
 /// The snapshot format to use for the sender of a request.

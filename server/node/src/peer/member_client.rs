@@ -30,7 +30,7 @@ use prost::Message as _;
 use super::client::{Connection, RequestBody, full_body};
 use super::members_api::{
     BACKUP_PATH, BACKUP_QUERY, CHECKPOINTS_PATH, DEFRAGMENTING_PATH, DIGEST_PATH, HASH_KV_PATH, HEALTH_PATH,
-    METADATA_DIGEST_PATH, RENEW_BATCH_PATH, RenewBatchRequest, RenewBatchResponse,
+    LEARNER_LIMIT_PATH, METADATA_DIGEST_PATH, RENEW_BATCH_PATH, RenewBatchRequest, RenewBatchResponse,
 };
 use super::repair;
 use super::repair_tokens::RepairTokens;
@@ -288,6 +288,14 @@ impl MemberClient for HttpMemberClient {
         Box::pin(async move {
             let (status, body) = client.send(&urls, &PeerRequest::new(DEFRAGMENTING_PATH, Payload::Empty)).await?;
             Ok(status == StatusCode::OK && body == "true")
+        })
+    }
+
+    fn learner_limit(&self, urls: Vec<String>) -> ForwardFuture<Option<usize>> {
+        let client = self.clone();
+        Box::pin(async move {
+            let (status, body) = client.send(&urls, &PeerRequest::new(LEARNER_LIMIT_PATH, Payload::Empty)).await?;
+            Ok(serde_json::from_slice(&body).ok().filter(|_| status == StatusCode::OK))
         })
     }
 

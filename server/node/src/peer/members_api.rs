@@ -4,7 +4,7 @@
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::{Path, State};
-use axum::http::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderValue, USER_AGENT};
+use axum::http::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderValue};
 use axum::http::{HeaderMap, Method, Request, Response, StatusCode, Uri};
 use axum::routing::{any, get};
 use bytes::Bytes;
@@ -73,6 +73,9 @@ pub(super) const METADATA_DIGEST_PATH: &str = "/members/metadata-digest";
 /// detcd extension: whether this member has announced or is running a defragmentation.
 pub(super) const DEFRAGMENTING_PATH: &str = "/members/defragmenting";
 
+/// detcd extension: this member's `--max-learners`.
+pub(super) const LEARNER_LIMIT_PATH: &str = "/members/max-learners";
+
 /// detcd extension: whether this member can serve, and the latency of its disk.
 pub(super) const HEALTH_PATH: &str = "/members/health";
 
@@ -104,6 +107,7 @@ pub(crate) fn router<B: Backend>(member: ServerContext<B>) -> Router {
         .route(RENEW_BATCH_PATH, any(renew_batch::<B>))
         .route(CHECKPOINTS_PATH, any(checkpoints))
         .route(DEFRAGMENTING_PATH, get(defragmenting::<B>))
+        .route(LEARNER_LIMIT_PATH, get(learner_limit::<B>))
         .route(HEALTH_PATH, get(health_report::<B>))
         .route(BACKUP_PATH, get(backup_status::<B>))
         .with_state(MembersApi(member))
@@ -137,6 +141,10 @@ async fn defragmenting<B: Backend>(State(MembersApi(member)): State<MembersApi<B
     ok_response(JSON, member.maintenance().is_defragmenting().to_string())
 }
 
+async fn learner_limit<B: Backend>(State(MembersApi(member)): State<MembersApi<B>>) -> Response<Body> {
+    ok_response(JSON, member.store().membership().learners_max().to_string())
+}
+
 async fn health_report<B: Backend>(State(MembersApi(member)): State<MembersApi<B>>) -> Response<Body> {
     ok_response(JSON, serde_json::Value::from(health::report(&member).await.encode()).to_string())
 }
@@ -166,7 +174,7 @@ async fn promote<B: Backend>(
         return with_cluster_id(&member, text(StatusCode::NOT_FOUND, format!("member {id} not found in cluster\n")));
     };
     let caller = Caller::with_token::<pb::MemberPromoteRequest>(headers.get(AUTHORIZATION).map(HeaderValue::as_bytes));
-    let result = match Authorizer::new(&member).require_admin(caller).await {
+    let result = match Authorizer::new(&member).precheck_admin(caller).await {
         Ok(administrator) => Members::new(&member).promote_member(&administrator, id).await,
         Err(response) => Err(PromoteError::Other(response)),
     };
@@ -317,7 +325,7 @@ const LEASE_TIMEOUT: &str = "waiting for node to catch up its applied index has 
 
 async fn renew<B: Backend>(State(MembersApi(member)): State<MembersApi<B>>, request: Request<Body>) -> Response<Body> {
     // The request names no member. Earlier detcd peers send no user agent, and may have fast failover on.
-    let is_from_etcd = request.headers().get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Go-http-"));
+    let is_from_etcd = headers::is_from_etcd(request.headers());
     let keep_alive: pb::LeaseKeepAliveRequest = match decode_lease_request(request).await {
         Ok(keep_alive) => keep_alive,
         Err(response) => return response,

@@ -1,14 +1,15 @@
 //! Changes the membership while this member leads, and checks for its own removal while it has no leader.
 //!
 //! The leader proposes changes on its own authority, so RBAC does not apply. A change is proposed once, and only in the
-//! term in which it was decided. After a failure, the next round decides again.
+//! term and on the configuration in which it was decided.
+//! After a failure, the next round decides again.
 
-use detcd_core::ids::{MemberId, Term};
+use detcd_core::ids::{Index, MemberId, Term};
 use detcd_core::membership::Member;
 use detcd_core::membership::auto_cluster::Survey;
 use detcd_core::membership::auto_cluster::reconcile::{Action, MemberStatus, Observation, Reconciler, RemovalReason};
 use detcd_io::clock::Instant;
-use detcd_io::codec::conf_change::{self, ProposedChange};
+use detcd_io::codec::conf_change::{Checked, ProposedChange};
 use detcd_io::store::backend::Backend;
 use tokio::time::{sleep, timeout};
 
@@ -16,6 +17,7 @@ use super::{Agent, Phase, ROUND_INTERVAL, slot_member};
 use crate::cluster::membership::Members;
 use crate::config::auto_cluster::Slot;
 use crate::context::ServerContext;
+use crate::proposals::was_change_outdated;
 use crate::request::caller::Administrator;
 
 /// The number of rounds without a leader between two checks for this member's removal.
@@ -146,10 +148,11 @@ impl<'a, B: Backend> Leader<'a, B> {
         if std::mem::replace(&mut self.term, term) != term {
             self.reconciler = Reconciler::default();
         }
+        let observed_at = self.member.store().applied().index;
         let round = self.observe().await?;
         let action = self.reconciler.step(&Observation { survey, ..round })?;
         let (change, member) = describe(action);
-        let result = timeout(self.member.limits().timeout, self.execute(action)).await;
+        let result = timeout(self.member.limits().timeout, self.execute(action, observed_at)).await;
         let result = result.unwrap_or_else(|_| Err("timed out".to_owned()));
         match &result {
             Ok(()) => tracing::info!(change, %member, "changed the membership automatically"),
@@ -158,24 +161,34 @@ impl<'a, B: Backend> Leader<'a, B> {
         Some(result.is_ok())
     }
 
-    async fn execute(&self, action: Action) -> Result<(), String> {
+    async fn execute(&self, action: Action, observed_at: Index) -> Result<(), String> {
+        let mut checked =
+            Checked { applied: observed_at, learners_max: self.member.store().membership().learners_max() };
         let driver = self.member.driver();
         let ticket = self.member.driver().ticket();
         let payload = match action {
             Action::AddLearner { slot, id } => {
                 let peer_urls = vec![self.slots[slot].url.to_string()];
                 let learner = Member { id, peer_urls, is_learner: true, ..Member::default() };
-                conf_change::encode(ticket, id, &ProposedChange::AddLearner(&learner))
+                checked.learners_max = Members::new(self.member).lowest_learner_limit().await;
+                if checked.learners_max <= self.member.store().membership().learners() {
+                    return Err("a peer's --max-learners allows no further learner".to_owned());
+                }
+                checked.encode(ticket, id, &ProposedChange::AddLearner(&learner))
             }
-            Action::Promote(id) => conf_change::encode(ticket, id, &ProposedChange::Promote),
-            Action::Remove(id, _) => conf_change::encode(ticket, id, &ProposedChange::Remove),
+            Action::Promote(id) => checked.encode(ticket, id, &ProposedChange::Promote),
+            Action::Remove(id, _) => checked.encode(ticket, id, &ProposedChange::Remove),
             Action::TransferLeadership(to) => {
                 let result = Members::new(self.member).move_leader(&Administrator::MEMBER, to).await;
                 return result.map_err(|status| status.message().to_owned());
             }
         };
         let applied = driver.propose_change_in(Some(self.term), ticket, payload).await;
-        applied.map_err(|error| format!("{error:?}"))?.reply.map_err(|reason| format!("{reason:?}"))?;
+        let applied = applied.map_err(|error| format!("{error:?}"))?;
+        if was_change_outdated(&applied) {
+            return Err("another membership change came first".to_owned());
+        }
+        applied.reply.map_err(|reason| format!("{reason:?}"))?;
         if matches!(action, Action::Promote(_)) {
             self.member.counters().promotions.count(&Ok(()));
         }

@@ -2,20 +2,24 @@
 //!
 //! Apply validates each change again and has the final say. The checks here reject changes that apply would accept but
 //! that would lose quorum or hang.
+//!
+//! Invariant: a check holds for the configuration that its change meets. Each change says at which index it was
+//! checked, and a detcd leader does not append it if another change came after that index.
 
 use std::time::Duration;
 
 use detcd_common::status::{self, Refused};
 use detcd_core::ids::MemberId;
 use detcd_core::membership::reconfig::{self, QuorumRisk};
-use detcd_core::membership::{self};
+use detcd_core::membership::{self, Membership};
 use detcd_core::reply::{Rejected, Reply};
 use detcd_io::boot::identity;
 use detcd_io::boot::url::Url;
 use detcd_io::clock::{Instant, wall_millis};
-use detcd_io::codec::conf_change::{self, ProposedChange};
+use detcd_io::codec::conf_change::{Checked, ProposedChange};
 use detcd_io::handle::ProposeError;
 use detcd_io::store::backend::Backend;
+use futures_util::future::join_all;
 use tonic::Status;
 
 use crate::audit::{Call, Outcome};
@@ -25,10 +29,13 @@ use crate::lease::Leases;
 use crate::peers::forward::ForwardError;
 use crate::peers::promotions::{NotPromotable, PromoteError};
 use crate::proposals::Proposer;
+use crate::read_index::read_barrier_across_leaders;
 use crate::request::caller::{Administrator, Caller};
 
 /// How long a peer must have been active to count as connected, as in etcd.
 const MIN_CONNECTED_TIME: Duration = Duration::from_secs(5);
+/// How long to wait for a peer to report its learner limit.
+const LEARNER_LIMIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay before retrying a request to the leader, or polling for a leader again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -54,12 +61,11 @@ impl<'a, B: Backend> Members<'a, B> {
         is_learner: bool,
     ) -> Result<(membership::Member, Vec<membership::Member>), Status> {
         let urls = parse_peer_urls(peer_urls)?;
-        let admin = Authorizer::new(self.member).require_admin(caller).await?;
+        let admin = Authorizer::new(self.member).precheck_admin(caller).await?;
         let seconds = (wall_millis() / 1000).to_string();
         let id = identity::member_id(&urls, &seconds);
         let peer_urls = urls.iter().map(ToString::to_string).collect();
         let new_member = membership::Member { id, peer_urls, is_learner, ..membership::Member::default() };
-        self.check_addition(is_learner)?;
         let change =
             if is_learner { ProposedChange::AddLearner(&new_member) } else { ProposedChange::AddVoter(&new_member) };
         let members = self.change_members(&admin, id, change).await?;
@@ -71,7 +77,6 @@ impl<'a, B: Backend> Members<'a, B> {
     /// # Errors
     /// The status that etcd returns.
     pub async fn remove_member(&self, admin: &Administrator, id: MemberId) -> Result<Vec<membership::Member>, Status> {
-        self.check_removal(id)?;
         self.change_members(admin, id, ProposedChange::Remove).await
     }
 
@@ -149,13 +154,11 @@ impl<'a, B: Backend> Members<'a, B> {
         if !reconfig::is_learner_ready(matched, progress.leader_persisted) {
             return Err(PromoteError::Learner(NotPromotable::NotReady));
         }
-        if self.member.limits().strict_reconfig && !reconfig::may_promote(&self.member.store().membership()) {
-            return Err(PromoteError::NotEnoughStarted);
+        match self.propose_conf_change(admin, id, ProposedChange::Promote).await.map_err(PromoteError::Other)? {
+            Ok(members) => Ok(members),
+            Err(ChangeRefusal::QuorumRisk(_)) => Err(PromoteError::NotEnoughStarted),
+            Err(ChangeRefusal::Rejected(reason)) => Err(reason.into()),
         }
-        self.propose_conf_change(admin, id, ProposedChange::Promote)
-            .await
-            .map_err(PromoteError::Other)?
-            .map_err(PromoteError::from)
     }
 
     /// Transfers leadership and waits until the transferee is the leader. Only the current leader accepts this. It
@@ -274,21 +277,62 @@ impl<'a, B: Backend> Members<'a, B> {
         }
     }
 
-    fn check_addition(&self, is_learner: bool) -> Result<(), Refused> {
-        if !self.member.limits().strict_reconfig {
-            return Ok(());
+    /// The lowest learner limit of this member and of the connected peers that report one.
+    ///
+    /// A member does not start with more learners than its own limit allows. The lowest limit is therefore the only one
+    /// that is safe while the flag is being changed.
+    pub(crate) async fn lowest_learner_limit(&self) -> usize {
+        let membership = self.member.store().membership();
+        let connected = membership.iter().filter(|peer| self.member.transport().active_since(peer.id).is_some());
+        let queries = connected.map(|peer| async move {
+            let query = self.member.forward().learner_limit(peer.peer_urls.clone());
+            let limit = tokio::time::timeout(LEARNER_LIMIT_TIMEOUT, query).await.ok()?.ok()??;
+            Some((limit, peer.id))
+        });
+        let own_limit = membership.learners_max();
+        match join_all(queries).await.into_iter().flatten().min() {
+            Some((limit, peer)) if limit < own_limit => {
+                let hint = "use the same --max-learners on all members";
+                tracing::warn!(%peer, limit, own_limit, hint, "a peer allows fewer learners; using its limit");
+                limit
+            }
+            Some(_) | None => own_limit,
         }
-        reconfig::check_addition(&self.member.store().membership(), is_learner, |id| self.is_healthy(id))
-            .map_err(refusal)
     }
 
-    fn check_removal(&self, id: MemberId) -> Result<(), Refused> {
-        if !self.member.limits().strict_reconfig {
-            return Ok(());
+    /// Checks a change against `membership`, as if it were the only one.
+    fn check_change(
+        &self,
+        membership: &Membership,
+        id: MemberId,
+        change: ProposedChange<'_>,
+        learners_max: usize,
+    ) -> Result<(), ChangeRefusal> {
+        let is_healthy = |id| self.is_healthy(id);
+        let is_strict = self.member.limits().strict_reconfig;
+        let quorum_check = match change {
+            // Even without the strict check, because no member could ever start again.
+            ProposedChange::Remove if reconfig::voters(membership) == [id] => Err(QuorumRisk::NotEnoughStarted),
+            _ if !is_strict => Ok(()),
+            ProposedChange::AddVoter(added) | ProposedChange::AddLearner(added) => {
+                reconfig::check_addition(membership, added.is_learner, is_healthy)
+            }
+            ProposedChange::Remove => {
+                let is_down = id != self.member.identity().member && self.member.transport().active_since(id).is_none();
+                reconfig::check_removal(membership, id, is_down, is_healthy)
+            }
+            ProposedChange::Promote if !reconfig::may_promote(membership) => Err(QuorumRisk::NotEnoughStarted),
+            ProposedChange::Promote | ProposedChange::Update(_) => Ok(()),
+        };
+        quorum_check.map_err(ChangeRefusal::QuorumRisk)?;
+        if let ProposedChange::AddLearner(added) = change {
+            // As in apply, the error for a peer URL that is in use takes precedence.
+            let is_duplicate = added.peer_urls.iter().any(|url| membership.has_peer_url(url));
+            if !is_duplicate && learners_max <= membership.learners() {
+                return Err(ChangeRefusal::Rejected(Rejected::TooManyLearners));
+            }
         }
-        let is_down = id != self.member.identity().member && self.member.transport().active_since(id).is_none();
-        reconfig::check_removal(&self.member.store().membership(), id, is_down, |id| self.is_healthy(id))
-            .map_err(refusal)
+        Ok(())
     }
 
     async fn change_members(
@@ -297,32 +341,54 @@ impl<'a, B: Backend> Members<'a, B> {
         id: MemberId,
         change: ProposedChange<'_>,
     ) -> Result<Vec<membership::Member>, Status> {
-        self.propose_conf_change(admin, id, change).await?.map_err(|reason| status::status(status::rejected(reason)))
+        Ok(self.propose_conf_change(admin, id, change).await??)
     }
 
-    /// Proposes a membership change. The inner result comes from apply and is the same on every member.
+    /// Checks and proposes a membership change. After the outer error, the change may still be applied.
     async fn propose_conf_change(
         &self,
         admin: &Administrator,
         id: MemberId,
         change: ProposedChange<'_>,
-    ) -> Result<Result<Vec<membership::Member>, Rejected>, Status> {
-        let (operation, peer_urls) = match change {
-            ProposedChange::AddVoter(member) => ("MemberAdd", member.peer_urls.clone()),
-            ProposedChange::AddLearner(member) => ("MemberAddLearner", member.peer_urls.clone()),
-            ProposedChange::Update(member) => ("MemberUpdate", member.peer_urls.clone()),
-            ProposedChange::Promote => ("MemberPromote", Vec::new()),
-            ProposedChange::Remove => ("MemberRemove", Vec::new()),
+    ) -> Result<Result<Vec<membership::Member>, ChangeRefusal>, Status> {
+        let store = self.member.store();
+        let mut learners_max = store.membership().learners_max();
+        if matches!(change, ProposedChange::AddLearner(_)) {
+            learners_max = self.lowest_learner_limit().await;
+        }
+        let authorizer = Authorizer::new(self.member);
+        match self.check_change(&store.membership(), id, change, learners_max) {
+            Ok(()) => {}
+            // The barriers below need a quorum, and this refusal must also work without one.
+            Err(refusal @ ChangeRefusal::QuorumRisk(_)) => {
+                let mut record = authorizer.audit(admin, audited_call(id, change)).await;
+                record.finish(Outcome::Failed(Status::from(refusal).message()));
+                return Ok(Err(refusal));
+            }
+            // The previous learner may just have been promoted through another member.
+            Err(ChangeRefusal::Rejected(_)) => read_barrier_across_leaders(self.member, admin.caller()).await?,
+        }
+        authorizer.require_admin(admin.caller().clone()).await?;
+        let check_and_encode = |ticket| {
+            // The index is read first, so that the membership includes every change up to it.
+            let checked = Checked { applied: store.applied().index, learners_max };
+            self.check_change(&store.membership(), id, change, learners_max)?;
+            Ok(checked.encode(ticket, id, &change))
         };
-        let mut record =
-            Authorizer::new(self.member).audit(admin, Call { operation, member: Some(id), peer_urls }).await;
-        let response =
-            Proposer::new(self.member).propose_change(admin, |ticket| conf_change::encode(ticket, id, &change)).await?;
-        record.finish(Outcome::Applied(&response));
-        Ok(response.reply.map(|reply| match reply {
-            Reply::Members(members) => members,
-            reply => unreachable!("unexpected reply to a membership change: {reply:?}"),
-        }))
+        let mut record = authorizer.audit(admin, audited_call(id, change)).await;
+        let applied = match Proposer::new(self.member).propose_change(admin, check_and_encode).await? {
+            Ok(applied) => applied,
+            Err(refusal) => {
+                record.finish(Outcome::Failed(Status::from(refusal).message()));
+                return Ok(Err(refusal));
+            }
+        };
+        record.finish(Outcome::Applied(&applied));
+        Ok(match applied.reply {
+            Ok(Reply::Members(members)) => Ok(members),
+            Ok(reply) => unreachable!("unexpected reply to a membership change: {reply:?}"),
+            Err(reason) => Err(ChangeRefusal::Rejected(reason)),
+        })
     }
 
     /// Whether this is the local member, or a peer that has been connected long enough.
@@ -332,11 +398,33 @@ impl<'a, B: Backend> Members<'a, B> {
     }
 }
 
-const fn refusal(risk: QuorumRisk) -> Refused {
-    match risk {
-        QuorumRisk::NotEnoughStarted => Refused::NotEnoughStarted,
-        QuorumRisk::Unhealthy => Refused::Unhealthy,
+/// Why a membership change had no effect.
+#[derive(Clone, Copy, Debug)]
+enum ChangeRefusal {
+    QuorumRisk(QuorumRisk),
+    /// Apply has rejected the change, or would reject it.
+    Rejected(Rejected),
+}
+
+impl From<ChangeRefusal> for Status {
+    fn from(refusal: ChangeRefusal) -> Self {
+        match refusal {
+            ChangeRefusal::QuorumRisk(QuorumRisk::NotEnoughStarted) => Refused::NotEnoughStarted.into(),
+            ChangeRefusal::QuorumRisk(QuorumRisk::Unhealthy) => Refused::Unhealthy.into(),
+            ChangeRefusal::Rejected(reason) => status::status(status::rejected(reason)),
+        }
     }
+}
+
+fn audited_call(id: MemberId, change: ProposedChange<'_>) -> Call {
+    let (operation, peer_urls) = match change {
+        ProposedChange::AddVoter(member) => ("MemberAdd", member.peer_urls.clone()),
+        ProposedChange::AddLearner(member) => ("MemberAddLearner", member.peer_urls.clone()),
+        ProposedChange::Update(member) => ("MemberUpdate", member.peer_urls.clone()),
+        ProposedChange::Promote => ("MemberPromote", Vec::new()),
+        ProposedChange::Remove => ("MemberRemove", Vec::new()),
+    };
+    Call { operation, member: Some(id), peer_urls }
 }
 
 fn parse_peer_urls(urls: &[String]) -> Result<Vec<Url>, Status> {

@@ -119,6 +119,12 @@ async fn publish_attributes<B: Backend>(member: &ServerContext<B>, client_urls: 
         member_id: member.identity().member.0,
         member_attributes: Some(attributes),
     };
+    // `propose` also waits for a leader, but polls less often. An entry from a leader must be durable first, or after a
+    // crash this member would look wiped to itself, and would not vote.
+    let state = member.driver().state();
+    while state.leader().is_none() || state.has_only_bootstrap_entries() {
+        tokio::time::sleep(LEADER_POLL).await;
+    }
     loop {
         tokio::select! {
             biased;
@@ -181,10 +187,6 @@ async fn poll_cluster_version<B: Backend>(member: &ServerContext<B>) -> Option<V
 }
 
 async fn propose_until_applied<B: Backend>(member: &ServerContext<B>, field: Field, message: &impl prost::Message) {
-    // `propose` also waits for a leader, but polls less often.
-    while member.driver().state().leader().is_none() {
-        tokio::time::sleep(LEADER_POLL).await;
-    }
     let mut logged = LogLimiter::new(LOGGED_REASONS_MAX);
     while let Err(status) = Proposer::new(member).propose(&Caller::MEMBER, field, message).await {
         if logged.should_log(status.message().to_owned()) {

@@ -75,6 +75,9 @@ pub trait MemberClient: Send + Sync + 'static {
     /// Whether a peer has announced or is running a defragmentation. False for etcd and earlier detcd.
     fn is_defragmenting(&self, urls: Vec<String>) -> ForwardFuture<bool>;
 
+    /// A peer's `--max-learners`. `None` from etcd and earlier detcd.
+    fn learner_limit(&self, urls: Vec<String>) -> ForwardFuture<Option<usize>>;
+
     /// Polls a peer for the health monitor. The request has `padding` extra bytes.
     fn health(&self, urls: Vec<String>, padding: usize) -> ForwardFuture<health::Response>;
 
@@ -122,6 +125,10 @@ impl MemberClient for NoMembers {
     }
 
     fn clears_checkpoints(&self, _: Vec<String>) -> ForwardFuture<bool> {
+        unreachable_peer()
+    }
+
+    fn learner_limit(&self, _: Vec<String>) -> ForwardFuture<Option<usize>> {
         unreachable_peer()
     }
 
