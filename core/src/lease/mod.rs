@@ -6,9 +6,11 @@
 //! command in the Raft log.
 
 pub mod lessor;
+pub mod reuse;
 pub mod table;
 
 pub use lessor::{Failure, LeaseActions, Lessor, LessorConfig, Renewal};
+pub use reuse::ReusedIds;
 pub use table::{LeaseRow, LeaseTable};
 
 /// The maximum TTL, in seconds (etcd's limit).

@@ -19,6 +19,8 @@ use crate::types::{TombstoneRun, Write};
 pub struct LeaseTable {
     leases: BTreeMap<LeaseId, LeaseEntry>,
     attached: BTreeMap<Bytes, LeaseId>,
+    /// The leases that have a remaining TTL.
+    checkpointed: BTreeSet<LeaseId>,
 }
 
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
@@ -38,8 +40,14 @@ impl LeaseTable {
             Write::Lease(row) => {
                 let entry = self.leases.entry(row.id).or_default();
                 (entry.ttl, entry.remaining) = (row.ttl, row.remaining);
+                if 0 < row.remaining {
+                    self.checkpointed.insert(row.id);
+                } else {
+                    self.checkpointed.remove(&row.id);
+                }
             }
             Write::LeaseRemoved(id) => {
+                self.checkpointed.remove(id);
                 for key in self.leases.remove(id).map(|entry| entry.keys).unwrap_or_default() {
                     self.attached.remove(&key);
                 }
@@ -83,6 +91,12 @@ impl LeaseTable {
         }
     }
 
+    /// The lease that `key` is attached to, or zero.
+    #[must_use]
+    pub fn lease_of(&self, key: &[u8]) -> LeaseId {
+        self.attached.get(key).copied().unwrap_or(LeaseId(0))
+    }
+
     /// The number of keys attached to a lease.
     #[must_use]
     pub fn key_count(&self, id: LeaseId) -> usize {
@@ -100,6 +114,12 @@ impl LeaseTable {
         let Some(entry) = self.leases.get(&id) else { return Vec::new() };
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
         entry.keys.range::<[u8], _>((start, Bound::Unbounded)).take(max).cloned().collect()
+    }
+
+    /// Up to `max` of the leases that have a checkpoint.
+    #[must_use]
+    pub fn checkpointed(&self, max: usize) -> Vec<LeaseId> {
+        self.checkpointed.iter().take(max).copied().collect()
     }
 
     /// All leases, ordered by ID.

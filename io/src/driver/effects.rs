@@ -14,6 +14,7 @@ impl<B: Backend> Driver<B> {
     /// Executes Raft's effects in order, until there are none left.
     pub(super) fn execute_effects(&mut self, now: Instant) -> Result<(), Fault> {
         loop {
+            self.reused_leases.scan(&self.raft);
             self.queues.log.evict(&mut self.raft);
             self.observer.notify(&self.raft);
             if self.effects.is_empty() {

@@ -2,7 +2,7 @@
 
 use detcd_core::ids::MemberId;
 use detcd_core::raft::role::Role;
-use detcd_core::raft::{EntryKind, Input, Timer};
+use detcd_core::raft::{EntryKind, Input, Proposal, Timer};
 
 use super::Driver;
 use crate::clock::Instant;
@@ -21,6 +21,8 @@ impl<B: Backend> Driver<B> {
             let Some(request) = urgent.take().or_else(|| self.queues.next_urgent()) else { break };
             self.on_request(request, limits::UNAPPLIED_URGENT_MAX, now);
         }
+        // The urgent queue holds no more requests than the loop handles.
+        self.reused_leases.forget(self.applier.applied());
         if self.durability.accepts_proposals(&self.raft) {
             for _ in 0..limits::REQUESTS_PER_STEP {
                 let Some(request) = self.durability.first_request.take().or_else(|| self.queues.next_request()) else {
@@ -56,8 +58,17 @@ impl<B: Backend> Driver<B> {
                     let _ = responder.send(Err(error));
                     return;
                 }
+                // The lessor fences its entries by term. It retries if the lease still exists later.
+                let is_fenced = only_in.is_some() && kind == EntryKind::Normal;
+                if is_fenced && self.reused_leases.would_hit_new_lease(&self.raft, &payload) {
+                    let _ = responder.send(Err(ProposeError::TooManyRequests));
+                    return;
+                }
                 self.pending.add_proposal(ticket, responder, now);
                 add(&self.handle.counters().proposals, 1);
+                let mut proposals = [Proposal { kind, payload }];
+                self.replace_outdated_changes(&mut proposals);
+                let [Proposal { kind, payload }] = proposals;
                 self.propose(Input::Proposed { ticket, kind, payload, only_in });
             }
             Request::Read { responder } => self.pending.add_read(responder, None, now),

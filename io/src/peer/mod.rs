@@ -42,6 +42,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use detcd_core::ids::MemberId;
+use detcd_core::integrity::SenderMembers;
 use detcd_core::raft::Message;
 use tokio::sync::{mpsc, oneshot};
 
@@ -121,6 +122,23 @@ pub trait Transport: Send + Sync + 'static {
     /// Whether a peer is known to follow the rules of [`detcd_core::raft::failover`].
     fn supports_fast_failover(&self, _member: MemberId) -> bool {
         false
+    }
+
+    /// Whether a peer ran etcd when it last opened a stream to this member. False if it has opened none.
+    fn runs_etcd(&self, _member: MemberId) -> bool {
+        false
+    }
+
+    /// Whether a peer reports that this member has published its attributes, and so has run before. etcd and earlier
+    /// releases never report it.
+    fn is_known_as_started_by(&self, _peer: MemberId) -> bool {
+        false
+    }
+
+    /// The member IDs that the sender of a message last reported, or `None` if it has not yet. A call may start a
+    /// request, whose response later calls return.
+    fn members_of(&self, _sender: MemberId) -> Option<SenderMembers> {
+        None
     }
 
     /// The snapshot format that a peer is known to accept.

@@ -191,25 +191,36 @@ impl<B: Backend> Store<B> {
         self.read().leases.keys(id, after, max)
     }
 
+    /// Up to `max` of the leases that have a checkpoint.
+    #[must_use]
+    pub fn checkpointed_leases(&self, max: usize) -> Vec<LeaseId> {
+        self.read().leases.checkpointed(max)
+    }
+
     /// All leases, sorted by expiry on the leader and by ID on other members.
     #[must_use]
     pub fn leases(&self) -> Vec<LeaseId> {
-        let by_deadline = self.shared.lessor.lessor().by_deadline();
+        let by_deadline = if self.is_primary_lessor() { self.shared.lessor.lessor().by_deadline() } else { None };
         by_deadline.unwrap_or_else(|| self.read().leases.rows().map(|row| row.id).collect())
     }
 
     /// A lease's remaining TTL in milliseconds. `None` if it does not exist or this member is not the primary lessor.
     #[must_use]
     pub fn lease_remaining_millis(&self, id: LeaseId) -> Option<u64> {
-        let lessor_state = &self.shared.lessor;
-        let lessor = lessor_state.lessor();
-        lessor.remaining(id, lessor_state.now())
+        if !self.is_primary_lessor() {
+            return None;
+        }
+        self.with_lessor(|lessor, now| lessor.remaining(id, now))
     }
 
     /// Whether this member is the primary lessor, which tracks lease expiry as the leader.
+    ///
+    /// A deposed leader's lessor is demoted only at its next tick. It stops counting once an entry of a later term is
+    /// applied, because it lacks that term's renewals, and the leases that came with a snapshot.
     #[must_use]
     pub fn is_primary_lessor(&self) -> bool {
-        self.shared.lessor.lessor().leading().is_some()
+        let applied_term = self.applied().term;
+        self.shared.lessor.lessor().leading() == Some(applied_term)
     }
 
     /// Tries to renew leases. Returns `None` unless the lessor is promoted in `term`. See [`Renewal`].
@@ -299,6 +310,31 @@ mod tests {
         assert_eq!(settings(100, 10), (2, 100, 1_000, 1_200));
         assert_eq!(settings(1_000, 5), (7, 500, 5_000, 6_000));
         assert_eq!(settings(100, 6), (1, 100, 600, 1_200));
+    }
+
+    #[cfg(not(madsim))]
+    #[tokio::test]
+    async fn deposed_lessor_reports_no_ttl_after_an_entry_of_a_later_term() {
+        use detcd_core::ids::Index;
+
+        let settings = LeaseSettings::new(Duration::from_millis(100), 10);
+        let store = Store::load(crate::store::memory::MemoryBackend::default(), settings).await.unwrap();
+        let lease = LeaseRow { id: LeaseId(1), ttl: 60, remaining: 0 };
+        store.apply_writes(vec![Write::Lease(lease)], &[], Index(1), Term(3));
+        store.with_lessor(|lessor, _| lessor.on_leader_term(Some(Term(3))));
+        store.on_leadership_confirmed(Term(3), 0);
+        assert!(store.is_primary_lessor() && store.lease_remaining_millis(lease.id).is_some());
+        store.apply_writes(Vec::new(), &[], Index(2), Term(4));
+        assert_eq!((store.is_primary_lessor(), store.lease_remaining_millis(lease.id)), (false, None));
+        assert_eq!(store.leases(), [lease.id]);
+    }
+
+    #[test]
+    fn default_lease_limits_are_the_documented_ones() {
+        let LeaseSettings { tick, lessor_config, .. } = LeaseSettings::new(Duration::from_millis(100), 10);
+        let ticks_per_second = 1_000 / tick.as_millis() as usize;
+        assert_eq!(lessor_config.revoked_keys_max * ticks_per_second, 40_000);
+        assert_eq!(lessor_config.checkpoint_interval, 5 * 60 * 1_000);
     }
 
     #[test]

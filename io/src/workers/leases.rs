@@ -7,8 +7,13 @@
 //! follows it in the Raft log.
 //!
 //! [`checkpoint_all`] checkpoints the remaining TTLs before a leader shuts down.
+//!
+//! Checkpoints are unsafe beside etcd. By default an etcd leader does not clear them. It acknowledges a renewal with
+//! the full TTL, but extends the lease only by the checkpointed one, and the next leader also finds that stale value.
+//! While a peer runs etcd, the task therefore writes no checkpoints and clears the stored ones.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -28,6 +33,7 @@ use crate::handle::{Applied, DriverHandle, ProposeError, ReadTimes, Request};
 use crate::limits;
 use crate::marks::Mark;
 use crate::mutants::mutated;
+use crate::peer::Transport;
 use crate::store::Store;
 use crate::store::backend::Backend;
 
@@ -35,10 +41,12 @@ use crate::store::backend::Backend;
 pub struct LessorTask<B> {
     store: Store<B>,
     driver: DriverHandle,
-    /// How long to wait for a leadership confirmation.
+    transport: Arc<dyn Transport>,
+    /// How long to wait for a leadership confirmation, or for checkpoints to be cleared.
     timeout: Duration,
     leadership_check: Option<LeadershipCheck>,
     proposals: Vec<PendingProposal>,
+    clearing: Option<Clearing>,
     /// Called for each expired lease that this task has revoked.
     pub on_expired: Option<ExpiryObserver>,
 }
@@ -62,6 +70,13 @@ struct PendingProposal {
     response: oneshot::Receiver<Result<Applied, ProposeError>>,
 }
 
+/// An entry in flight that clears checkpoints beside etcd. A follower forwards it, so it can be lost.
+struct Clearing {
+    term: Term,
+    retry_at: Instant,
+    response: oneshot::Receiver<Result<Applied, ProposeError>>,
+}
+
 enum Action {
     Revoke(LeaseId),
     Checkpoint(Vec<LeaseId>),
@@ -70,8 +85,17 @@ enum Action {
 impl<B: Backend> LessorTask<B> {
     /// Creates the task for `store`. `timeout` is the timeout of a client request.
     #[must_use]
-    pub const fn new(store: Store<B>, driver: DriverHandle, timeout: Duration) -> Self {
-        Self { store, driver, timeout, leadership_check: None, proposals: Vec::new(), on_expired: None }
+    pub const fn new(store: Store<B>, driver: DriverHandle, transport: Arc<dyn Transport>, timeout: Duration) -> Self {
+        Self {
+            store,
+            driver,
+            transport,
+            timeout,
+            leadership_check: None,
+            proposals: Vec::new(),
+            clearing: None,
+            on_expired: None,
+        }
     }
 
     /// Runs until the driver stops.
@@ -81,7 +105,11 @@ impl<B: Backend> LessorTask<B> {
             tokio::time::sleep(tick).await;
             self.poll_leadership_check();
             self.poll_proposals();
-            self.tick();
+            let is_beside_etcd = self.store.membership().iter().any(|member| self.transport.runs_etcd(member.id));
+            self.tick(is_beside_etcd);
+            if is_beside_etcd {
+                self.clear_stored_checkpoints();
+            }
             self.wait_if_idle().await;
         }
     }
@@ -89,7 +117,9 @@ impl<B: Backend> LessorTask<B> {
     /// Sleeps until there is work to do, so that an idle member is not woken ten times a second.
     async fn wait_if_idle(&self) {
         let is_idle = self.leadership_check.is_none() && self.proposals.is_empty();
-        if is_idle && self.store.with_lessor(|lessor, _| lessor.is_idle()) {
+        // Any peer may restart as etcd.
+        let has_checkpoints = !self.store.checkpointed_leases(1).is_empty();
+        if is_idle && !has_checkpoints && self.store.with_lessor(|lessor, _| lessor.is_idle()) {
             tokio::select! {
                 biased;
                 () = self.driver.closed() => {}
@@ -153,7 +183,10 @@ impl<B: Backend> LessorTask<B> {
         });
     }
 
-    fn tick(&mut self) {
+    fn tick(&mut self, mut is_beside_etcd: bool) {
+        if mutated!(CheckpointBesideEtcd) {
+            is_beside_etcd = false;
+        }
         let store = self.store.clone();
         // Read this first: the store must not be locked while holding the lessor's lock.
         let auth_info = store.auth().as_root();
@@ -172,12 +205,48 @@ impl<B: Backend> LessorTask<B> {
                     entry::encode(ticket, auth_info.clone(), Field::LeaseRevoke, &message)
                 });
             }
-            if !checkpoint.is_empty() {
+            if is_beside_etcd {
+                // The lessor retries, so checkpoints resume soon after the last etcd member is upgraded.
+                Action::from_checkpoints(&checkpoint).fail(lessor, term, Failure::Dropped, now);
+            } else if !checkpoint.is_empty() {
                 self.propose(lessor, now, term, Action::from_checkpoints(&checkpoint), |ticket| {
                     encode_checkpoints(ticket, &checkpoint)
                 });
             }
         });
+    }
+
+    /// Proposes to clear a batch of the stored checkpoints, unless one is in flight. Followers do so too, because etcd
+    /// may already be the leader. A clear never shortens a lease, so it needs no fence.
+    fn clear_stored_checkpoints(&mut self) {
+        if mutated!(CheckpointKeptBesideEtcd) {
+            return;
+        }
+        let (term, now) = (self.driver.state().term(), Instant::now());
+        if let Some(clearing) = &mut self.clearing {
+            let is_finished = match clearing.response.try_recv() {
+                // An alarm rejects the entry. Retrying on every tick would only fill the log.
+                Ok(Ok(applied)) => applied.reply.is_ok(),
+                Ok(Err(_)) => true,
+                Err(_) => false,
+            };
+            if !is_finished && clearing.term == term && now < clearing.retry_at {
+                return;
+            }
+        }
+        self.clearing = None;
+        let ids = self.store.checkpointed_leases(self.store.lease_settings().lessor_config.checkpoints_max);
+        if ids.is_empty() || self.driver.state().leader().is_none() {
+            return;
+        }
+        let (responder, response) = oneshot::channel();
+        let ticket = self.driver.ticket();
+        let payload = encode_clear(ticket, &ids);
+        let request =
+            Request::Propose { ticket, kind: EntryKind::Normal, payload, only_in: None, queued: None, responder };
+        if self.driver.try_send_urgent(request) {
+            self.clearing = Some(Clearing { term, retry_at: now + self.timeout, response });
+        }
     }
 
     /// Sends a ReadIndex request to confirm leadership, unless one is in flight.
@@ -247,6 +316,11 @@ fn encode_checkpoints(ticket: Ticket, checkpoints: &[LeaseCheckpoint]) -> Bytes 
     entry::encode(ticket, AuthInfo::default(), Field::LeaseCheckpoint, &message)
 }
 
+fn encode_clear(ticket: Ticket, ids: &[LeaseId]) -> Bytes {
+    let cleared: Vec<_> = ids.iter().map(|&id| LeaseCheckpoint { id, remaining_ttl: 0 }).collect();
+    encode_checkpoints(ticket, &cleared)
+}
+
 /// Confirms leadership in `term`, waits for apply, and promotes the lessor if the task has not done so yet.
 ///
 /// # Errors
@@ -269,9 +343,8 @@ pub async fn clear_checkpoints(driver: &DriverHandle, term: Term, ids: &[LeaseId
         return Ok(());
     }
     Mark::LeaseCheckpointCleared.hit();
-    let cleared: Vec<_> = ids.iter().map(|&id| LeaseCheckpoint { id, remaining_ttl: 0 }).collect();
     let ticket = driver.ticket();
-    driver.propose_urgently(ticket, encode_checkpoints(ticket, &cleared), Some(term)).await.map(drop)
+    driver.propose_urgently(ticket, encode_clear(ticket, ids), Some(term)).await.map(drop)
 }
 
 /// Checkpoints the remaining TTL of every lease in the Raft log, if this member is the leader. Called before a graceful
@@ -349,8 +422,6 @@ async fn finish_checkpoint<B: Backend>(store: &Store<B>, driver: &DriverHandle, 
 
 #[cfg(all(test, not(madsim)))]
 mod tests {
-    use std::sync::Arc;
-
     use detcd_core::apply::Write;
     use detcd_core::command::Command;
     use detcd_core::ids::{Index, MemberId};
@@ -361,6 +432,7 @@ mod tests {
     use crate::handle::RequestIds;
     use crate::member_state::MemberState;
     use crate::memory::MemoryBudget;
+    use crate::peer::NoPeers;
     use crate::store::leases::LeaseSettings;
     use crate::store::memory::MemoryBackend;
 
@@ -388,7 +460,7 @@ mod tests {
         state.elect(TERM);
         let tickets = RequestIds::new(MemberId(1), 0);
         let driver = DriverHandle::new(request_sender, urgent, state, tickets, MemoryBudget::default());
-        tokio::spawn(LessorTask::new(store, driver, Duration::from_secs(7)).run());
+        tokio::spawn(LessorTask::new(store, driver, Arc::new(NoPeers), Duration::from_secs(7)).run());
         let (mut revoked, mut checkpoints) = (0, 0);
         while revoked == 0 || checkpoints == 0 {
             match urgent_requests.recv().await.unwrap() {
@@ -446,7 +518,7 @@ mod tests {
             RequestIds::new(MemberId(1), 0),
             MemoryBudget::default(),
         );
-        tokio::spawn(LessorTask::new(store.clone(), driver, Duration::from_secs(7)).run());
+        tokio::spawn(LessorTask::new(store.clone(), driver, Arc::new(NoPeers), Duration::from_secs(7)).run());
         let hour = Duration::from_secs(3_600);
         assert!(tokio::time::timeout(hour, urgent_requests.recv()).await.is_err(), "a follower sends no requests");
 

@@ -153,7 +153,7 @@ pub fn assemble<D: Disk, B: Backend>(
     let (wal_stats, commits) = (Arc::clone(booted.wal.stats()), Arc::clone(committer.stats()));
     let disk_stats = DiskStats { wal: wal_stats, commits, skips_fsync: config.data.unsafe_no_fsync };
     let (snapshot_workers, copier_handle) = snapshot_workers(store, disk, config, &handle, worker_ends, entry_reader);
-    let lessor = LessorTask::new(booted.store.clone(), handle.clone(), limits.timeout);
+    let lessor = LessorTask::new(booted.store.clone(), handle.clone(), Arc::clone(&network.transport), limits.timeout);
     let (fanout, fanout_handle) =
         Fanout::new(booted.store.clone(), handle.clone(), rng, watch_config, fault_sender.clone());
     let member = ServerContext::new(ContextParts {
@@ -268,6 +268,7 @@ fn driver_settings<D: Disk, B: Backend>(
         snapshot_index: booted.snapshot_index,
         wall_millis,
         memory,
+        policies: config.policies,
     }
 }
 

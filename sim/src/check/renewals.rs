@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::{Invariant, Violation};
 
 /// The last acknowledged grant or renewal of a lease.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct Refresh {
     pub(crate) sent: Duration,
     pub(crate) acknowledged: Duration,
@@ -41,15 +41,20 @@ impl RenewalOracle {
         Ok(())
     }
 
-    /// Checks that every lease exists whose last acknowledged renewal was sent less than `lifetime` ago.
+    /// Checks that every lease exists whose last renewal was acknowledged less than `lifetime` ago.
+    ///
+    /// A client counts the TTL from the response, so the oracle does too. It allows for `transit`, the time that the
+    /// response may have taken from the leader to the client, but never counts from before the request.
     pub(crate) fn check_not_early(
         &self,
         now: Duration,
         lifetime: Duration,
+        transit: Duration,
         exists: impl Fn(i64) -> bool,
     ) -> Result<(), Violation> {
-        match self.leases.iter().find(|(id, refresh)| now < refresh.sent + lifetime && !exists(**id)) {
-            Some((id, refresh)) => Err(violation(*id, &format!("expired early, renewed at {:?}", refresh.sent), now)),
+        let start = |refresh: &Refresh| refresh.sent.max(refresh.acknowledged.saturating_sub(transit));
+        match self.leases.iter().find(|(id, refresh)| now < start(refresh) + lifetime && !exists(**id)) {
+            Some((id, refresh)) => Err(violation(*id, &format!("expired early after {refresh:?}"), now)),
             None => Ok(()),
         }
     }

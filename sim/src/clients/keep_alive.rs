@@ -18,7 +18,7 @@ use crate::check::renewals::{Refresh, RenewalOracle};
 use crate::record::leases::now;
 
 /// How often the client sends all renewals that are due, including unanswered ones. Also its delay before a reconnect.
-const INTERVAL: Duration = Duration::from_millis(500);
+pub(crate) const INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) struct KeepAliveStream {
     requests: mpsc::UnboundedSender<pb::LeaseKeepAliveRequest>,

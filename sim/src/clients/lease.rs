@@ -19,6 +19,10 @@ use crate::record::leases::{LeaseAction, LeaseDetails, LeaseOutcome, now};
 use crate::record::timeline::TraceEvent;
 use crate::record::{KvRequest, KvResponse, Outcome};
 
+/// A member lists its local leases only after it has tried a read barrier for an election timeout. A faster response
+/// must be linearizable.
+const LIST_CURRENT_WITHIN: Duration = Duration::from_millis(500);
+
 type Header = Option<pb::ResponseHeader>;
 
 /// How a client treats its lease.
@@ -217,13 +221,14 @@ impl LeaseHolder {
                 LeaseOutcome::Alive(response.ttl)
             }
             LeaseAction::List => {
+                let sent = now();
                 let response = self.link.lease_leases(&pb::LeaseLeasesRequest {}).await?;
                 let mut ids: Vec<i64> = response.leases.iter().map(|lease| lease.id).collect();
                 ids.sort_unstable();
                 assert!(ids.is_sorted_by(|left, right| left < right), "each lease is listed once");
-                // A member lists leases from its local state, which may lag behind other members.
+                let may_be_stale = self.link.member_count() > 1 && LIST_CURRENT_WITHIN < now() - sent;
                 match ids.binary_search(&id) {
-                    _ if self.link.member_count() > 1 => LeaseOutcome::Unknown,
+                    _ if may_be_stale => LeaseOutcome::Unknown,
                     Ok(_) => LeaseOutcome::Done,
                     Err(_) => LeaseOutcome::NotFound,
                 }

@@ -11,7 +11,7 @@ use detcd_core::raft::failover::CONFIRMATION_WINDOW;
 use detcd_io::store::leases::LeaseSettings;
 use detcd_member::compose::lease_settings;
 use detcd_proto::etcdserverpb as pb;
-use detcd_services::lease::Leases;
+use detcd_services::lease::{Leases, RENEWAL_AGE_MAX};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use madsim::runtime::Handle;
@@ -114,7 +114,7 @@ impl Scenario {
         run_on_thread(self.seed, move || self.run_steps(mutant, Trace::new(output)))?
     }
 
-    fn options(&self) -> Options {
+    pub(super) fn options(&self) -> Options {
         let mut options = crate::sweep::scenario(false);
         (options.kind, options.seed) = (Kind::Cluster, self.seed);
         options.features = Features::preset(options.kind, options.seed);
@@ -228,6 +228,8 @@ impl Scenario {
         let deadline = now() + lifetime(1_000 - self.drift_per_mille) + backlog + EXPIRY_SLACK;
         // The lessor's clock counts whole milliseconds.
         let shortest = lifetime(1_000 + self.drift_per_mille) - Duration::from_millis(1);
+        // A renewal may wait at the leader and on its stream.
+        let transit = 2 * RENEWAL_AGE_MAX + Duration::from_millis(self.round_trip_millis);
         let (follower, _) = cluster.net.server_at((leader(cluster) + 1) % self.members).expect("all members run");
         while let left @ 1.. = follower.store().leases().len() {
             if deadline < now() {
@@ -235,7 +237,7 @@ impl Scenario {
             }
             cluster.run_for(POLL_INTERVAL).await?;
             let exists = |id| follower.store().lease(LeaseId(id)).is_some();
-            oracles.iter().try_for_each(|oracle| oracle.check_not_early(now(), shortest, exists))?;
+            oracles.iter().try_for_each(|oracle| oracle.check_not_early(now(), shortest, transit, exists))?;
         }
         Ok(())
     }
@@ -297,15 +299,15 @@ async fn serve_earlier_follower(cluster: &Cluster, leader: usize) -> Result<(), 
     renewals.await.expect("the leader runs")
 }
 
-fn links_of(cluster: &Cluster, member: usize) -> Vec<(usize, usize)> {
+pub(super) fn links_of(cluster: &Cluster, member: usize) -> Vec<(usize, usize)> {
     let others = (0..cluster.worlds.len()).filter(|slot| *slot != member);
     others.flat_map(|slot| [(member, slot), (slot, member)]).collect()
 }
 
-fn leader(cluster: &Cluster) -> usize {
+pub(super) fn leader(cluster: &Cluster) -> usize {
     cluster.ledger.leader().expect("the cluster has had a leader")
 }
 
-fn client_of(cluster: &Cluster, slot: usize) -> LocalClient {
+pub(super) fn client_of(cluster: &Cluster, slot: usize) -> LocalClient {
     cluster.worlds[slot].endpoints().local_client.clone()
 }

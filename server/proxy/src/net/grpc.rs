@@ -26,6 +26,7 @@ use super::cluster::{AUTHENTICATE, Cluster, KEEP_ALIVE, MEMBER_LIST, WATCH};
 use super::flags::Flags;
 use super::pool::{RANGE, TXN};
 use super::registry::Registry;
+use super::renewals;
 use super::wire::{Budget, Reader, decode, frame, rewrite};
 use crate::service::{Messages, Proxy, retryable};
 use crate::state::{Caller, prefix};
@@ -220,15 +221,12 @@ impl Server {
             let reserved = Arc::clone(&reserved);
             async move { (request, if slot.is_some() { slot } else { reserved.acquire_owned().await.ok() }) }
         });
-        let renewals = admitted.map(move |(request, slot)| {
+        let renew = move |id| {
             let proxy = Arc::clone(&proxy);
             let caller = caller.clone();
-            async move {
-                let _slot = slot;
-                Ok(frame(&proxy.renew(caller, request?.id).await?.encode_to_vec()))
-            }
-        });
-        renewals.buffered(RENEWALS_MAX).boxed()
+            async move { proxy.renew(caller, id).await }
+        };
+        renewals::in_order(admitted, RENEWALS_MAX, renew).map_ok(|response| frame(&response.encode_to_vec())).boxed()
     }
 
     async fn single_request(

@@ -23,6 +23,7 @@ mod monitor;
 mod namespace;
 mod pool;
 mod registry;
+mod renewals;
 mod tls;
 mod wire;
 

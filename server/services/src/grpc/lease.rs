@@ -2,30 +2,35 @@
 
 use detcd_common::status;
 use detcd_core::apply::permit::Action;
+use detcd_core::command::{Command, LeaseRevokeRequest};
 use detcd_core::ids::LeaseId;
 use detcd_core::reply::Reply;
-use detcd_io::codec::entry::Field;
+use detcd_io::codec::entry::{self, Field};
 use detcd_io::mutants::mutated;
 use detcd_io::store::backend::Backend;
 use detcd_proto::etcdserverpb as pb;
 use detcd_proto::etcdserverpb::lease_server::Lease;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::admission::backend_quota::{BackendQuota, Cost};
+use crate::audit::{Change, Outcome};
 use crate::auth::Authorizer;
 use crate::context::{ServerContext, respond};
 use crate::lease::{Leases, keep_alive};
 use crate::peers::forward::LeaseInfo;
 use crate::proposals::Proposer;
+use crate::read_index::read_barrier;
 use crate::request::caller::Caller;
 use crate::request::diversion::StreamCall;
-use crate::request::memory_limit;
+use crate::request::{memory_limit, timeout};
 use crate::task;
 
 /// The number of responses that may be queued on a keep-alive stream. Beyond that, its pipeline fills up.
 const KEEP_ALIVES_MAX: usize = 128;
+const STALE_LIST: &str = "the list of leases may be stale, because this member could not catch up with a leader";
 
 /// Implements the Lease service for a member.
 pub struct LeaseService<B> {
@@ -66,10 +71,35 @@ impl<B: Backend> LeaseService<B> {
         if request.id == 0 {
             request.id = self.generate_lease_id();
         }
+        // Apply raises the TTL to each member's own minimum, which follows from its election timeout. A member with a
+        // lower minimum than this one would otherwise expire the lease before the TTL in the response.
+        request.ttl = request.ttl.max(self.member.store().lease_settings().ttl_min);
         let (header, reply) = self.apply(caller, Field::LeaseGrant, &request).await?;
         let Reply::LeaseGrant(granted) = reply else { unreachable!("expected a LeaseGrant reply, got {reply:?}") };
         BackendQuota::new(&self.member).recheck_quota(Cost::LEASE).await?;
         Ok(pb::LeaseGrantResponse { header, id: granted.id.0, ttl: granted.ttl, error: String::new() })
+    }
+
+    /// Rejects a revocation that apply would deny, without proposing it.
+    ///
+    /// The leader postpones an expiry while a revocation and a new grant of its lease are unapplied. A user could
+    /// otherwise keep the lease of another user alive, with a stream of such requests that all fail.
+    async fn check_revoke_permission(&self, caller: &Caller, request: &pb::LeaseRevokeRequest) -> Result<(), Status> {
+        let authorizer = Authorizer::new(&self.member);
+        let command = Command::LeaseRevoke(LeaseRevokeRequest { id: LeaseId(request.id) });
+        let _permit = authorizer.permit(caller, Action::Authenticated).await?;
+        if authorizer.is_permitted(caller, Action::Apply(&command)).await {
+            return Ok(());
+        }
+        // This member may not have applied a new permission yet.
+        read_barrier(&self.member, caller).await?;
+        let Err(status) = authorizer.permit(caller, Action::Apply(&command)).await else { return Ok(()) };
+        if let Some(log) = self.member.audit_log().get() {
+            let info = authorizer.identify(caller).await.unwrap_or_default();
+            let payload = entry::encode(self.member.driver().ticket(), info, Field::LeaseRevoke, request);
+            log.begin(caller, Change::Entry(payload)).finish(Outcome::Failed(status.message()));
+        }
+        Err(status)
     }
 
     /// A header with the current revision, for requests that do not go through the Raft log.
@@ -103,6 +133,9 @@ impl<B: Backend> Lease for LeaseService<B> {
         request: Request<pb::LeaseRevokeRequest>,
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
         let caller = self.member.admit(&request).await?;
+        if self.member.store().is_auth_enabled() {
+            Box::pin(self.check_revoke_permission(&caller, request.get_ref())).await?;
+        }
         let (header, _) = self.apply(&caller, Field::LeaseRevoke, request.get_ref()).await?;
         respond(pb::LeaseRevokeResponse { header })
     }
@@ -154,12 +187,18 @@ impl<B: Backend> Lease for LeaseService<B> {
         request: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
         let caller = self.member.check_metadata(&request)?;
+        let is_current = Leases::new(&self.member).try_catch_up(timeout::of(request.metadata().as_ref())).await;
         let leases = Leases::new(&self.member)
             .list_leases(&caller)
             .await?
             .into_iter()
             .map(|id| pb::LeaseStatus { id: id.0 })
             .collect();
-        self.member.reply_budget().respond(pb::LeaseLeasesResponse { header: self.header(), leases }).await
+        let mut response =
+            self.member.reply_budget().respond(pb::LeaseLeasesResponse { header: self.header(), leases }).await?;
+        if !is_current {
+            response.metadata_mut().insert(status::WARNING_KEY, MetadataValue::from_static(STALE_LIST));
+        }
+        Ok(response)
     }
 }

@@ -6,17 +6,19 @@
 use std::collections::VecDeque;
 
 use detcd_core::ids::LeaseId;
+use detcd_io::clock::Instant;
 use detcd_io::memory::{Charge, Consumer, MemoryBudget};
 use detcd_io::store::backend::Backend;
 use detcd_proto::etcdserverpb as pb;
-use futures_util::stream::FuturesOrdered;
+use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
 use super::Leases;
+use super::pipeline::{Pipeline, Position};
 use crate::context::ServerContext;
-use crate::peers::renewals::Ttls;
+use crate::peers::renewals::{Lane, Ttls};
 use crate::request::caller::Caller;
 use crate::request::diversion::StreamCall;
 
@@ -28,18 +30,31 @@ const BATCH_MAX: usize = 1_024;
 const UNCHARGED_BATCH_MAX: usize = 256;
 /// The memory of a batch in progress, and of each renewal in all its copies.
 const BATCH_BYTES: usize = 2 << 10;
-const RENEWAL_BYTES: usize = 64;
+const RENEWAL_BYTES: usize = 104;
 
 /// Requests that arrived together.
 struct Batch {
     /// As in etcd, the header is taken before the renewal.
     header: pb::ResponseHeader,
-    ids: Vec<LeaseId>,
-    ttls: Ttls,
-    /// The reason for the first missing TTL.
-    error: Option<Status>,
-    responses_sent: usize,
+    /// The position after its last request.
+    end: Position,
     _charge: Charge,
+}
+
+/// Pending renewals that go to the leader together, in request order.
+struct Attempt {
+    positions: Vec<Position>,
+    ids: Vec<LeaseId>,
+    lane: Lane,
+}
+
+/// The requests that have no response yet.
+#[derive(Default)]
+struct Unanswered {
+    pipeline: Pipeline,
+    batches: VecDeque<Batch>,
+    /// The earliest request that has failed, and its error.
+    failure: Option<(Position, Status)>,
 }
 
 /// The client's side of the stream.
@@ -57,22 +72,27 @@ pub(crate) async fn serve<B: Backend>(
     responses: &mpsc::Sender<Result<pb::LeaseKeepAliveResponse, Status>>,
 ) -> Result<(), Status> {
     let mut requests = Requests { stream, end: None };
-    let mut renewing = FuturesOrdered::new();
-    let mut renewed: VecDeque<Batch> = VecDeque::new();
+    let mut unanswered = Unanswered::default();
+    let mut attempts = FuturesUnordered::new();
     loop {
-        let batches = renewing.len() + renewed.len();
+        if let Some(status) = unanswered.take_failure() {
+            return Err(status);
+        }
+        let batches = unanswered.batches.len();
         let may_read = batches == 0 || batches < BATCHES_MAX && has_memory(member.driver().memory());
         tokio::select! {
             biased;
-            permit = responses.reserve(), if !renewed.is_empty() => {
+            permit = responses.reserve(), if unanswered.pipeline.has_released() => {
                 let Ok(permit) = permit else { return Ok(()) };
-                permit.send(Ok(renewed[0].next_response()?));
-                renewed.pop_front_if(|batch| batch.responses_sent == batch.ids.len());
+                permit.send(Ok(unanswered.next_response()));
             }
-            Some(batch) = renewing.next() => renewed.push_back(batch),
+            Some((attempt, result)) = attempts.next() => {
+                let next = unanswered.on_result(attempt, result);
+                attempts.extend(next.into_iter().map(|attempt| attempt.run(member, caller, call)));
+            }
             first = requests.next(), if may_read && requests.end.is_none() => {
-                let batch = first.map(|first| Batch::read(member, first, &mut requests));
-                renewing.extend(batch.map(|batch| batch.renew(member, caller, call)));
+                let attempt = first.map(|first| unanswered.read_batch(member, first, &mut requests));
+                attempts.extend(attempt.map(|attempt| attempt.run(member, caller, call)));
             }
             else => return requests.end.unwrap_or(Ok(())),
         }
@@ -95,9 +115,14 @@ impl Requests {
     }
 }
 
-impl Batch {
-    /// Adds the requests that have already arrived to `first`.
-    fn read<B: Backend>(member: &ServerContext<B>, first: LeaseId, requests: &mut Requests) -> Self {
+impl Unanswered {
+    /// Adds `first` and the requests that have already arrived. Returns their first attempt.
+    fn read_batch<B: Backend>(
+        &mut self,
+        member: &ServerContext<B>,
+        first: LeaseId,
+        requests: &mut Requests,
+    ) -> Attempt {
         let memory = member.driver().memory();
         let is_charged = has_memory(memory);
         let arrived = std::iter::from_fn(|| requests.next().now_or_never().flatten());
@@ -107,24 +132,71 @@ impl Batch {
         if is_charged {
             charge.set(BATCH_BYTES + ids.len() * RENEWAL_BYTES);
         }
+        let positions: Vec<Position> = ids.iter().map(|id| self.pipeline.push(*id)).collect();
         let header = member.header(member.store().current());
-        Self { header, ttls: vec![None; ids.len()], ids, error: None, responses_sent: 0, _charge: charge }
+        self.batches.push_back(Batch { header, end: positions[0] + ids.len(), _charge: charge });
+        Attempt { positions, ids, lane: Lane::Confirm }
     }
 
-    async fn renew<B: Backend>(mut self, member: &ServerContext<B>, caller: &Caller, call: &StreamCall) -> Self {
-        let leases = Leases::new(member);
-        self.error = tokio::select! {
-            biased;
-            result = leases.renew(caller, &self.ids, &mut self.ttls) => result.err(),
-            status = member.diverter().renewal_ended(call, member.limits().election_timeout() / 2) => Some(status),
+    /// Records the result of an attempt. Returns the attempts that must follow.
+    fn on_result(&mut self, attempt: Attempt, result: Result<Ttls, Status>) -> Vec<Attempt> {
+        let ttls = match result {
+            Ok(ttls) => ttls,
+            Err(status) => {
+                let position = attempt.positions[0];
+                if self.failure.as_ref().is_none_or(|(earliest, _)| position < *earliest) {
+                    self.failure = Some((position, status));
+                }
+                return Vec::new();
+            }
         };
-        self
+        let now = Instant::now();
+        let mut pending = Vec::new();
+        for (position, ttl) in attempt.positions.into_iter().zip(ttls) {
+            match ttl {
+                Some(ttl) => self.pipeline.finish(position, ttl, now),
+                None => pending.push(position),
+            }
+        }
+        let repeated = self.pipeline.release(now);
+        let retries = pending.chunks(BATCH_MAX).map(|positions| self.attempt(positions, attempt.lane));
+        let repetitions = repeated.chunks(BATCH_MAX).map(|positions| self.attempt(positions, Lane::Confirm));
+        retries.chain(repetitions).collect()
     }
 
-    fn next_response(&mut self) -> Result<pb::LeaseKeepAliveResponse, Status> {
-        let index = self.responses_sent;
-        self.responses_sent += 1;
-        let ttl = self.ttls[index].ok_or_else(|| self.error.take().expect("only an error leaves a TTL missing"))?;
-        Ok(pb::LeaseKeepAliveResponse { header: Some(self.header), id: self.ids[index].0, ttl })
+    fn attempt(&self, positions: &[Position], lane: Lane) -> Attempt {
+        let ids = positions.iter().map(|position| self.pipeline.id(*position)).collect();
+        Attempt { positions: positions.to_vec(), ids, lane }
+    }
+
+    /// The error that ends the stream, once all earlier requests have their responses.
+    fn take_failure(&mut self) -> Option<Status> {
+        let (_, status) = self.failure.take_if(|(position, _)| *position == self.pipeline.first())?;
+        Some(status)
+    }
+
+    fn next_response(&mut self) -> pb::LeaseKeepAliveResponse {
+        let (id, ttl) = self.pipeline.pop().expect("a response is released");
+        let header = Some(self.batches[0].header);
+        self.batches.pop_front_if(|batch| batch.end == self.pipeline.first());
+        pb::LeaseKeepAliveResponse { header, id: id.0, ttl }
+    }
+}
+
+impl Attempt {
+    /// Runs until at least one lease has a result.
+    async fn run<B: Backend>(
+        mut self,
+        member: &ServerContext<B>,
+        caller: &Caller,
+        call: &StreamCall,
+    ) -> (Self, Result<Ttls, Status>) {
+        let leases = Leases::new(member);
+        let result = tokio::select! {
+            biased;
+            result = leases.renew(caller, &self.ids, &mut self.lane) => result,
+            status = member.diverter().renewal_ended(call, member.limits().election_timeout() / 2) => Err(status),
+        };
+        (self, result)
     }
 }

@@ -12,13 +12,14 @@ use detcd_core::lease::Renewal;
 use detcd_core::raft::failover::CONFIRMATION_WINDOW;
 use detcd_io::clock::Instant;
 use detcd_io::failpoints::Failpoint;
+use detcd_io::mutants::mutated;
 use detcd_io::store::backend::Backend;
 use detcd_io::workers::leases::{catch_up, clear_checkpoints};
 use futures_util::FutureExt as _;
 use futures_util::future::join;
 use tonic::Status;
 
-use super::{Leases, POLL_INTERVAL};
+use super::{Leases, POLL_INTERVAL, RENEWAL_AGE_MAX};
 use crate::peers::renewals::{Lane, Ttls};
 
 impl<B: Backend> Leases<'_, B> {
@@ -90,7 +91,7 @@ impl<B: Backend> Leases<'_, B> {
         Failpoint::BeforeCheckpointInLeaseRenew.hit_async().await;
         // Renew first, so that the leases do not expire during the wait.
         let ttls = match store.renew_leases(term, ids) {
-            Some(renewals) if lane == Lane::Confirm => self.confirm(term, renewals).await?,
+            Some(renewals) if lane == Lane::Confirm => self.confirm(term, ids, renewals).await?,
             Some(renewals) => Box::pin(self.clear_and_renew(term, ids, &renewals)).await?,
             None => Box::pin(self.promote_and_renew(term, ids)).await?,
         };
@@ -99,14 +100,23 @@ impl<B: Backend> Leases<'_, B> {
         Some(ttls)
     }
 
-    async fn confirm(&self, term: Term, renewals: Vec<Renewal>) -> Option<Ttls> {
+    async fn confirm(&self, term: Term, ids: &[LeaseId], renewals: Vec<Renewal>) -> Option<Ttls> {
         let ttls: Ttls = renewals.into_iter().map(renewed_ttl).collect();
         #[cfg(mutants)]
         if detcd_core::mutants::is_injected(detcd_core::mutants::Mutant::RenewedUnproved) {
             return Some(ttls);
         }
         if ttls.iter().any(Option::is_some) && !self.is_only_member() {
+            let renewed_at = Instant::now();
             self.member.driver().confirm_leadership(term).await.ok()?;
+            if mutated!(ConfirmedRenewalNotRepeated) {
+                return Some(ttls);
+            }
+            // The client counts the TTL from the response. The confirmation also covers a second renewal, because it
+            // started after the request arrived.
+            if RENEWAL_AGE_MAX < renewed_at.elapsed() {
+                return Some(self.member.store().renew_leases(term, ids)?.into_iter().map(renewed_ttl).collect());
+            }
         }
         Some(ttls)
     }

@@ -2,12 +2,16 @@
 //!
 //! A renewal takes this path, always in batches:
 //! - `keep_alive` pipelines the requests of one stream, and responds in order.
+//! - `pipeline` holds those requests, and repeats a renewal that has waited for an earlier one.
 //! - `renew` authorizes and retries them, and merges the attempts of all streams on their way to the leader.
+//! - `unbatched` sends them one by one if the leader is etcd.
 //! - `leader` makes one attempt on the lessor, and confirms it with a quorum.
 
 pub(crate) mod keep_alive;
 mod leader;
+mod pipeline;
 mod renew;
+mod unbatched;
 
 use std::time::Duration;
 
@@ -26,7 +30,7 @@ use tonic::Status;
 use crate::auth::{Authorizer, Permit};
 use crate::context::ServerContext;
 use crate::peers::forward::{ForwardError, LeaseInfo};
-use crate::read_index::read_barrier;
+use crate::read_index::{read_barrier, try_read_barrier};
 use crate::request::caller::Caller;
 use crate::respond::reply_budget::ReplyPermit;
 use crate::task;
@@ -35,6 +39,9 @@ use crate::task;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Delay before retrying a request that the leader did not answer.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// A renewal is repeated if it has waited longer for a quorum or for its turn on the stream. This is well above a round
+/// trip or a sync in a healthy cluster, and a small part of the shortest TTL.
+pub const RENEWAL_AGE_MAX: Duration = Duration::from_millis(100);
 /// Timeouts for checking whether the other members clear checkpoints, and for committing the TTL checkpoint.
 const PEER_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -115,7 +122,17 @@ impl<'a, B: Backend> Leases<'a, B> {
         Ok(info)
     }
 
-    /// Lists all leases. The caller needs read permission for the keys of each.
+    /// Tries a read barrier before the leases are listed, and returns whether it succeeded. etcd lists leases without
+    /// a quorum, so this gives up after an election timeout, or after half of the client's timeout.
+    pub(crate) async fn try_catch_up(&self, client_timeout: Option<Duration>) -> bool {
+        if mutated!(LeaseListWithoutBarrier) {
+            return true;
+        }
+        let timeout = self.member.limits().election_timeout().min(client_timeout.unwrap_or(Duration::MAX) / 2);
+        try_read_barrier(self.member, timeout).await
+    }
+
+    /// Lists the leases that this member has applied. The caller needs read permission for the keys of each.
     ///
     /// # Errors
     /// The caller lacks that permission.

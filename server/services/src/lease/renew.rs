@@ -3,15 +3,13 @@
 //! The attempts of all clients wait in the [queues](crate::peers::renewals). They share one request to the leader, one
 //! confirmation and one Raft entry.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-
 use detcd_core::apply::permit::Action;
 use detcd_core::ids::{LeaseId, MemberId};
 use detcd_io::store::backend::Backend;
-use futures_util::future::join_all;
 use tokio::sync::oneshot;
 use tonic::Status;
 
+use super::unbatched::renew_each;
 use super::{Leases, POLL_INTERVAL, RETRY_DELAY};
 use crate::auth::Authorizer;
 use crate::peers::forward::ForwardError;
@@ -24,30 +22,20 @@ use crate::task;
 const PERMITS_PER_STEP: usize = 16;
 
 impl<B: Backend> Leases<'_, B> {
-    /// Renews up to one batch of leases. Fills `ttls` with their TTLs in seconds, or zero for a missing lease.
+    /// Tries to renew up to one batch of leases, until at least one has a result. Leaves in `lane` the lane in which
+    /// the others must be retried.
     ///
     /// # Errors
-    /// The error of the first lease without a result: the caller lacks permission for its keys, or there was no
-    /// progress within the request timeout.
-    pub async fn renew(&self, caller: &Caller, ids: &[LeaseId], ttls: &mut [Option<i64>]) -> Result<(), Status> {
-        let mut lane = Lane::Confirm;
-        while ttls.contains(&None) {
-            let progress = self.with_request_timeout(self.renew_some(caller, ids, ttls, &mut lane));
-            progress.await.unwrap_or_else(|| Err(self.lessor_timeout_error()))?;
-        }
-        Ok(())
+    /// The error of the first lease: the caller lacks permission for its keys, or there was no result within the
+    /// request timeout.
+    pub async fn renew(&self, caller: &Caller, ids: &[LeaseId], lane: &mut Lane) -> Result<Ttls, Status> {
+        let ttls = self.with_request_timeout(self.renew_some(caller, ids, lane));
+        ttls.await.unwrap_or_else(|| Err(self.lessor_timeout_error()))
     }
 
-    /// Retries until at least one more lease has a result.
-    async fn renew_some(
-        &self,
-        caller: &Caller,
-        ids: &[LeaseId],
-        ttls: &mut [Option<i64>],
-        lane: &mut Lane,
-    ) -> Result<(), Status> {
+    async fn renew_some(&self, caller: &Caller, ids: &[LeaseId], lane: &mut Lane) -> Result<Ttls, Status> {
         loop {
-            let mut pending: Vec<usize> = (0..ids.len()).filter(|&index| ttls[index].is_none()).collect();
+            let mut pending: Vec<usize> = (0..ids.len()).collect();
             if self.member.store().is_auth_enabled() {
                 pending = Box::pin(self.permitted(caller, ids, pending)).await?;
             }
@@ -57,10 +45,11 @@ impl<B: Backend> Leases<'_, B> {
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             };
-            pending.iter().zip(&results).for_each(|(&index, &ttl)| ttls[index] = ttl);
             let has_waited_for_apply = std::mem::replace(lane, Lane::Apply) == Lane::Apply;
             if results.iter().any(Option::is_some) {
-                return Ok(());
+                let mut ttls = vec![None; ids.len()];
+                pending.iter().zip(&results).for_each(|(&index, &ttl)| ttls[index] = ttl);
+                return Ok(ttls);
             }
             if has_waited_for_apply {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -164,22 +153,7 @@ impl<B: Backend> Leases<'_, B> {
     async fn forward_singly(&self, urls: Vec<String>, ids: &[LeaseId]) -> Result<Ttls, ForwardError> {
         let connections = ids.len().min(SINGLE_REQUESTS_MAX);
         let _permits = self.queues().single_requests.acquire_many(connections as u32).await;
-        let next_index = AtomicUsize::new(0);
-        // A request follows the previous one at once, so it gets that connection back from the pool.
-        let run_connection = |_| async {
-            let mut results = Vec::new();
-            while let index = next_index.fetch_add(1, Ordering::Relaxed)
-                && let Some(&id) = ids.get(index)
-                && let Ok(ttl) = self.member.forward().renew_lease(urls.clone(), id).await
-            {
-                results.push((index, ttl.unwrap_or(0)));
-            }
-            results
-        };
-        let mut ttls = vec![None; ids.len()];
-        for (index, ttl) in join_all((0..connections).map(run_connection)).await.into_iter().flatten() {
-            ttls[index] = Some(ttl);
-        }
+        let ttls = renew_each(ids, connections, |id| self.member.forward().renew_lease(urls.clone(), id)).await;
         if ttls.iter().any(Option::is_some) { Ok(ttls) } else { Err(ForwardError::Retry) }
     }
 

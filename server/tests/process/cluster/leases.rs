@@ -163,3 +163,12 @@ async fn pipelined_renewals_share_entries_and_keep_their_order() {
         assert!(entries < 50, "{entries} entries");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn gateway_passes_on_the_warning_about_a_stale_list() {
+    let mut cluster = Cluster::start(2).await;
+    cluster.nodes[1].kill();
+    let test_dir = &cluster.nodes[0].test_dir;
+    let response = test_dir.request(test_dir.client_port, "POST /v3/lease/leases", "", b"{}");
+    assert!(response.to_lowercase().contains("grpc-metadata-detcd-warning: the list of leases"), "{response}");
+}
