@@ -65,6 +65,9 @@ pub enum Fault {
          lost, or its data directory is an older copy; remove the member and add it again with an empty data directory"
     )]
     LogLost { leader: MemberId },
+    /// This member could only acknowledge entries that it does not have, and serve reads from another history.
+    #[error("the leader {leader} has another entry at index {index} than the one that this member has committed")]
+    HistoriesDiffer { leader: MemberId, index: u64 },
     /// A snapshot has replaced the store on disk. The member restarts in the same process to load it.
     #[error("there is not enough memory for two key indexes")]
     NeedsReload,
@@ -171,6 +174,9 @@ impl Fault {
             }
             Self::Store { .. } => {
                 "restart the member to resume from its last consistent state; if that fails, remove it and add it again, or restore a snapshot"
+            }
+            Self::HistoriesDiffer { .. } => {
+                "the other members have lost writes, probably because they started from older copies of their data; keep this data directory, which still has those writes; then either force a new cluster from it, or remove this member and add it again with an empty one"
             }
             Self::Inconsistent { .. }
             | Self::Poisoned { .. }

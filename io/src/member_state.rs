@@ -6,7 +6,9 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use detcd_core::ids::{Index, MemberId, Term};
+use detcd_core::membership::BOOTSTRAP_TERM;
 use detcd_core::overload::pacing::Activity;
+use detcd_core::policy::Policies;
 use detcd_core::raft::Raft;
 use tokio::sync::Notify;
 
@@ -17,6 +19,7 @@ use crate::wal::DiskSpace;
 /// The member's current state. Each value is atomic, but several values do not form a consistent snapshot.
 #[derive(Debug, Default)]
 pub struct MemberState {
+    policies: Policies,
     term: AtomicU64,
     leader: AtomicU64,
     vote: AtomicU64,
@@ -25,6 +28,7 @@ pub struct MemberState {
     committed: AtomicU64,
     applied: AtomicU64,
     applied_term: AtomicU64,
+    has_only_bootstrap_entries: AtomicBool,
     leading: LeaderState,
     disk: DiskState,
     activity: Mutex<Activity>,
@@ -67,6 +71,14 @@ const ROLES: [(&str, &str); 4] = [
 ];
 
 impl MemberState {
+    pub(crate) fn new(policies: Policies) -> Self {
+        Self { policies, ..Self::default() }
+    }
+
+    /// The automatic policies that this member runs. They do not change while it runs.
+    pub const fn policies(&self) -> Policies {
+        self.policies
+    }
     /// Records the latency of a client's write, or of its read of one key.
     pub fn on_request(&self, latency: Duration) {
         // A sample is not worth waiting for.
@@ -132,6 +144,10 @@ impl MemberState {
     pub fn applied_term(&self) -> Term {
         Term(self.applied_term.load(Ordering::Relaxed))
     }
+    /// Whether the durable log ends with the entries of a bootstrap or a restore, and so has none from a leader.
+    pub fn has_only_bootstrap_entries(&self) -> bool {
+        self.has_only_bootstrap_entries.load(Ordering::Acquire)
+    }
     /// Whether the disk is full, so that requests that add data are refused.
     pub fn is_disk_full(&self) -> bool {
         self.disk.space.load(Ordering::Relaxed) != DiskSpace::Enough as u8
@@ -166,6 +182,10 @@ impl MemberState {
     pub(crate) fn update_raft(&self, raft: &Raft) {
         let term = raft.term().0;
         let raw_id = |id: Option<MemberId>| id.map_or(0, |id| id.0);
+        // The term is unknown while a snapshot has replaced the log, but is not durable yet.
+        if let Some(durable_term) = raft.log().term_at(raft.persisted()) {
+            self.has_only_bootstrap_entries.store(durable_term == BOOTSTRAP_TERM, Ordering::Release);
+        }
         self.term.store(term, Ordering::Relaxed);
         self.leader.store(raw_id(raft.leader()), Ordering::Relaxed);
         let leader_term = if raft.is_leader() { term } else { 0 };

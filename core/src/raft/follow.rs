@@ -4,6 +4,7 @@
 //! acknowledgement is sent once those entries are durable. Nothing at or before the commit index is ever overwritten.
 
 use alloc::vec::Vec;
+use core::iter::once;
 
 use bytes::Bytes;
 
@@ -15,6 +16,24 @@ use crate::ids::{Index, MemberId};
 use crate::mutants::mutated;
 
 impl Raft {
+    /// The first index at which an append from a current leader differs from an entry that is committed here.
+    ///
+    /// Raft rules that out, and so does not check for it. It happens if a quorum has lost acknowledged entries, for
+    /// example because those members were started from older copies of their data. If this returns an index, do not
+    /// pass the message to [`Self::receive`]: the member would acknowledge entries that it does not have.
+    #[must_use]
+    pub fn conflict_with_committed(&self, message: &Message) -> Option<Index> {
+        let Message::Append { term, previous, entries, .. } = message else { return None };
+        if *term < self.hard_state.term {
+            return None;
+        }
+        let positions = entries.iter().map(|entry| LogPosition::new(entry.index, entry.term));
+        let committed =
+            once(*previous).chain(positions).take_while(|position| position.index <= self.hard_state.commit);
+        let mut in_log = committed.filter(|position| self.log.base().index < position.index);
+        in_log.find(|position| self.log.term_at(position.index) != Some(position.term)).map(|position| position.index)
+    }
+
     /// Handles an append from the leader of the current term.
     pub(super) fn on_append(
         &mut self,

@@ -7,6 +7,7 @@
 //! repairs a torn WAL tail at most once, reads from the newest snapshot record, and replays the entries that the store
 //! lacks.
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::path::{Path, PathBuf};
 
@@ -21,6 +22,7 @@ use prost::Message as _;
 
 use super::data_dir::Presence;
 use super::force_new_cluster;
+use super::forced_out;
 use super::import::{import, lock_wal, rollback};
 use super::inspect::{DataDirLock, MemberPaths, inspect, lock_data_dir, sync_ancestors};
 use super::machine::Machine;
@@ -80,6 +82,8 @@ pub struct Booted<D: Disk, B> {
     pub warnings: Vec<StartWarning>,
     /// When joining a cluster, its existing members, used for the first peer connections.
     pub existing_members: Vec<Member>,
+    /// The members that a forcing has removed. The store may not have applied their removal yet.
+    pub forced_out: BTreeSet<MemberId>,
     /// Whether the store has corrupt values and no peer, so that the member may serve only reads.
     pub is_read_only: bool,
     /// The keys of the rows that were found to have a corrupt value.
@@ -205,11 +209,8 @@ async fn boot_with<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>>(
     let is_read_only = on_corruption == OnCorruption::TolerateValues && !corrupt_values.is_empty();
     if is_read_only {
         let hint = Fault::store_corrupt("").hint();
-        tracing::error!(
-            rows = corrupt_values.len(),
-            hint,
-            "the store has corrupt values and no other copy; serving only reads"
-        );
+        let rows = corrupt_values.len();
+        tracing::error!(rows, hint, "the store has corrupt values and no other copy; serving only reads");
     }
     #[cfg(mutants)]
     store.inject_startup_bugs()?;
@@ -230,6 +231,7 @@ async fn boot_with<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>>(
     if boot_config.options.recovery == Recovery::ForceNewCluster && !matches!(plan, Plan::Create(_)) {
         force_new_cluster::force(&mut wal, &mut recovered, base, &store).await?;
     }
+    let forced_out = forced_out::merge(disk, &boot_config.paths, forced_out::in_log(&recovered)).await;
     let applied = store.applied().index;
     let configuration = configuration(&store, base, &recovered)?;
     let restored =
@@ -242,15 +244,15 @@ async fn boot_with<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>>(
         // The marker was about another store.
         marker::remove(disk, &boot_config.paths).await?;
     }
-    let snapshot_index = base.index;
     Ok(Booted {
         raft,
         store,
         wal,
         metadata,
-        snapshot_index,
+        snapshot_index: base.index,
         warnings,
         existing_members,
+        forced_out,
         is_read_only,
         corrupt_values,
         lock,

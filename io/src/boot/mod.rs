@@ -23,6 +23,7 @@
 pub mod data_dir;
 pub mod execute;
 pub(crate) mod force_new_cluster;
+pub(crate) mod forced_out;
 pub mod fuzz;
 pub mod identity;
 pub(crate) mod import;
@@ -35,6 +36,7 @@ pub(crate) mod received;
 pub mod refusal;
 pub mod start_counters;
 pub mod survivor;
+pub mod survivor_archive;
 pub mod url;
 pub mod volume;
 

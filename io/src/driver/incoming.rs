@@ -13,7 +13,18 @@ use crate::store::backend::Backend;
 
 impl<B: Backend> Driver<B> {
     /// Passes a peer's message to Raft.
-    pub(super) fn receive(&mut self, from: MemberId, message: Message) -> Result<Received, Fault> {
+    pub(super) fn receive(&mut self, from: MemberId, mut message: Message) -> Result<Received, Fault> {
+        if self.network.ignores_unknown_sender(self.raft.configuration(), from)
+            || self.network.withholds_vote(&self.raft, from, &message)
+        {
+            return Ok(Received::Handled);
+        }
+        if let Some(index) = self.raft.conflict_with_committed(&message) {
+            return Err(Fault::HistoriesDiffer { leader: from, index: index.0 });
+        }
+        if let Message::Propose { proposals } = &mut message {
+            self.replace_outdated_changes(proposals);
+        }
         self.observer.on_step();
         self.timers.idle.on_message(&message);
         if self.raft.is_leader() && self.raft.configuration().contains(from) {

@@ -10,6 +10,7 @@
 //! This file has the loop. Its stages are `incoming`, `requests`, `timers`, `effects`, `apply` and `durability`.
 
 mod apply;
+mod conf_changes;
 mod durability;
 mod effects;
 mod failover;
@@ -24,6 +25,7 @@ mod observer;
 mod peers;
 mod pending_requests;
 mod requests;
+mod reused_leases;
 mod shutdown;
 mod snapshots;
 mod timers;
@@ -36,6 +38,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use detcd_core::ids::{Index, MemberId, Term};
+use detcd_core::policy::Policies;
 use detcd_core::raft::{Effects, Input, Raft, Timer};
 use tokio::sync::{mpsc, oneshot};
 
@@ -50,6 +53,7 @@ use self::observer::ObserverSlot;
 use self::peers::PeerNetwork;
 pub use self::peers::Peers;
 use self::pending_requests::PendingRequests;
+use self::reused_leases::ReusedLeases;
 use self::timers::Timers;
 use self::wait::{Queues, Wake};
 use crate::clock::Instant;
@@ -94,6 +98,7 @@ pub struct Settings {
     pub wall_millis: u64,
     /// The member's memory budget.
     pub memory: MemoryBudget,
+    pub policies: Policies,
 }
 
 /// The driver's ends of its channels to the WAL writer, the committer and the snapshot workers.
@@ -130,6 +135,7 @@ pub struct Driver<B> {
     applier: Applier<B>,
     durability: Durability<B>,
     pending: PendingRequests,
+    reused_leases: ReusedLeases,
     apply_report: ApplyReport,
     network: PeerNetwork,
     transitions: Transitions,
@@ -188,7 +194,7 @@ impl<B: Backend> Driver<B> {
         let Parts { raft, store, workers, entry_reads, peers, entropy, settings, stop } = parts;
         let (sender, requests) = mpsc::channel(limits::QUEUED_REQUESTS_MAX);
         let (urgent_sender, urgent) = mpsc::channel(limits::URGENT_REQUESTS_MAX);
-        let state = Arc::new(MemberState::default());
+        let state = Arc::new(MemberState::new(settings.policies));
         // The clock alone would repeat after it was set back.
         let seed = settings.wall_millis ^ entropy.fork(3).draw(0, u64::MAX);
         let request_ids = RequestIds::new(settings.member, seed);
@@ -210,6 +216,7 @@ impl<B: Backend> Driver<B> {
             ),
             durability: Durability::new(store, workers, settings),
             pending: PendingRequests::default(),
+            reused_leases: ReusedLeases::default(),
             apply_report: ApplyReport::default(),
             transitions: Transitions::default(),
             handle: handle.clone(),

@@ -7,11 +7,13 @@
 use std::sync::Arc;
 
 use detcd_core::ids::MemberId;
-use detcd_core::membership::Membership;
-use detcd_core::raft::Message;
+use detcd_core::integrity::Lineage;
+use detcd_core::membership::{BOOTSTRAP_TERM, Membership};
+use detcd_core::raft::{Configuration, Message, Raft};
 
 use super::transfer::TransferBuffer;
-use crate::peer::{Directory, InboxReceiver, NoPeers, Peer, Transport, inbox};
+use crate::mutants::mutated;
+use crate::peer::{Directory, InboxReceiver, NoPeers, Peer, PeerStatus, Transport, inbox};
 
 /// The outgoing and incoming sides of the peer transport.
 pub struct Peers {
@@ -44,12 +46,21 @@ pub(super) struct PeerNetwork {
     current: Vec<Peer>,
     /// A removed leader whose messages are still accepted.
     removed_leader: Option<MemberId>,
+    has_logged_unknown_sender: bool,
+    has_logged_withheld_vote: bool,
     pub(super) held: TransferBuffer,
 }
 
 impl PeerNetwork {
     pub(super) const fn new(peers: Peers, held: TransferBuffer) -> Self {
-        Self { peers, current: Vec::new(), removed_leader: None, held }
+        Self {
+            peers,
+            current: Vec::new(),
+            removed_leader: None,
+            has_logged_unknown_sender: false,
+            has_logged_withheld_vote: false,
+            held,
+        }
     }
 
     pub(super) fn transport(&self) -> &dyn Transport {
@@ -58,6 +69,66 @@ impl PeerNetwork {
 
     pub(super) const fn inbox(&mut self) -> &mut InboxReceiver {
         &mut self.peers.inbox
+    }
+
+    pub(super) fn is_removed(&self, id: MemberId) -> bool {
+        self.peers.directory.status_of(id) == PeerStatus::Removed
+    }
+
+    /// Whether to drop a message because its sender has another history.
+    ///
+    /// A lagging member must follow a leader that it does not know yet. But after a forcing, an unknown sender may have
+    /// joined the old cluster instead. That is certain for the only voter, which commits every addition itself. A
+    /// forced member with other voters drops the messages until the sender's membership shows the same [`Lineage`].
+    /// Raft sends them again.
+    ///
+    /// A member that has never removed another was not forced. It may have been wiped, and then Raft must see the
+    /// message to detect the lost log.
+    pub(super) fn ignores_unknown_sender(&mut self, configuration: &Configuration, from: MemberId) -> bool {
+        let directory = &self.peers.directory;
+        if configuration.contains(from) || directory.status_of(from) != PeerStatus::Unknown {
+            return false;
+        }
+        let remaining_voters = configuration.voters.iter().filter(|id| !self.is_removed(**id));
+        let is_only_voter = remaining_voters.eq([&directory.member()]);
+        if mutated!(UnknownLeaderFollowed) {
+            return false;
+        }
+        let has_added_every_member = is_only_voter && directory.has_removed_any();
+        if !has_added_every_member {
+            if directory.forced_out().is_empty() {
+                return false;
+            }
+            let Some(sender) = self.transport().members_of(from) else { return true };
+            let lineage = Lineage::new(self.current.iter().map(|peer| peer.id), directory.forced_out().clone());
+            if lineage.accepts_messages_from(&sender) {
+                return false;
+            }
+        }
+        if !std::mem::replace(&mut self.has_logged_unknown_sender, true) {
+            let hint = "two clusters have this cluster's ID, after --force-new-cluster or because this data directory \
+                is an outdated copy; stop one of them";
+            tracing::error!(%from, hint, "ignoring Raft messages from a member that this cluster has never added");
+        }
+        true
+    }
+
+    /// Whether to drop a request for a vote, because this member has lost its data directory and bootstrapped again.
+    ///
+    /// A member publishes its attributes only once its WAL has an entry from a leader. If a candidate has applied them,
+    /// but the log has only the bootstrap entries, this member has forgotten entries that it may have acknowledged. Its
+    /// vote could elect a candidate that lacks them. Its own campaigns need no guard, because that peer's log is newer.
+    pub(super) fn withholds_vote(&mut self, raft: &Raft, from: MemberId, message: &Message) -> bool {
+        let is_request = matches!(message, Message::VoteRequest { .. } | Message::PreVoteRequest { .. });
+        if !is_request || raft.last().term != BOOTSTRAP_TERM || !self.transport().is_known_as_started_by(from) {
+            return false;
+        }
+        if !std::mem::replace(&mut self.has_logged_withheld_vote, true) {
+            let hint = "its data directory was lost; start the other members, so that they elect a leader without it; \
+                if too few are left, use --force-new-cluster on the one with the newest data";
+            tracing::error!(%from, hint, "refusing to vote: this member has run before, but its Raft log is new");
+        }
+        true
     }
 
     pub(super) fn send(&self, to: MemberId, message: Message) {
@@ -79,7 +150,7 @@ impl PeerNetwork {
         let removed_leader_id = removed_leader.as_ref().map(|peer| peer.id);
         let removed = membership.removed().filter(|id| Some(*id) != removed_leader_id);
         directory.set(membership.iter().map(|member| member.id).chain(removed_leader_id), removed);
-        let others = membership.iter().filter(|member| member.id != local_id);
+        let others = membership.iter().filter(|member| directory.status_of(member.id) == PeerStatus::Member);
         let peers = others.map(|member| Peer { id: member.id, urls: member.peer_urls.clone() });
         self.current = peers.chain(removed_leader).collect();
         transport.set_peers(&self.current);
@@ -103,7 +174,6 @@ mod tests {
     use crate::clock::Instant;
     use crate::copier::StoreCopy;
     use crate::memory::MemoryBudget;
-    use crate::peer::PeerStatus;
 
     /// Records the IDs from the last call of `set_peers`.
     #[derive(Default)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use detcd_core::ids::MemberId;
 use detcd_core::raft::progress::ProgressState;
 use detcd_core::raft::role::Role;
-use detcd_core::raft::{Input, Message, Received};
+use detcd_core::raft::{Input, Message, Received, Snapshot};
 use tokio::sync::oneshot;
 
 use super::Driver;
@@ -14,6 +14,7 @@ use crate::clock::Instant;
 use crate::failpoints::Failpoint;
 use crate::fault::Fault;
 use crate::marks::Mark;
+use crate::mutants::mutated;
 use crate::peer::{SnapshotBody, SnapshotRefused};
 use crate::snapshots::OutgoingSnapshot;
 use crate::snapshots::{InstallGuard, ReceivedSnapshot, StagedStore};
@@ -86,6 +87,13 @@ impl<B: Backend> Driver<B> {
             let _ = responder.send(Ok(()));
             return Ok(());
         }
+        if let Some(removed) = self.removed_member_in(snapshot) {
+            let hint = "the sender belongs to a cluster from before --force-new-cluster; stop that cluster's members";
+            tracing::warn!(%from, %removed, hint, "refused a snapshot that lists a removed member");
+            self.discard_snapshot(store);
+            let _ = responder.send(rejection("the snapshot has another history: it lists a removed member"));
+            return Ok(());
+        }
         if self.durability.is_stalled() {
             self.discard_snapshot(store);
             let _ = responder.send(rejection("the disk is full"));
@@ -104,6 +112,15 @@ impl<B: Backend> Driver<B> {
             let _ = responder.send(rejection(BUSY));
         }
         Ok(())
+    }
+
+    /// A removal is permanent, so a snapshot after the commit index that lists a removed member has another history.
+    /// Its sender has joined the old cluster without the forced survivor's knowledge, and so was never removed.
+    fn removed_member_in(&self, snapshot: &Snapshot) -> Option<MemberId> {
+        if mutated!(SnapshotFromAnyHistory) {
+            return None;
+        }
+        snapshot.configuration.members().find(|id| self.network.is_removed(*id))
     }
 
     fn discard_snapshot(&self, store: SnapshotBody) {

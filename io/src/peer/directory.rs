@@ -8,12 +8,15 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use detcd_core::ids::MemberId;
 
+use crate::mutants::mutated;
+
 /// The IDs of the current and removed members. Clones share them.
 #[derive(Clone, Debug)]
 pub struct Directory {
     member: MemberId,
     cluster: u64,
     peers: Arc<RwLock<PeerSets>>,
+    forced_out: Arc<BTreeSet<MemberId>>,
 }
 
 #[derive(Debug, Default)]
@@ -39,7 +42,17 @@ impl Directory {
     /// Creates the directory of `member` in `cluster`, with no peers.
     #[must_use]
     pub fn new(cluster: u64, member: MemberId) -> Self {
-        Self { member, cluster, peers: Arc::default() }
+        Self { member, cluster, peers: Arc::default(), forced_out: Arc::default() }
+    }
+
+    /// Treats the members that a forcing has removed as removed from the start. While this member replays its WAL, they
+    /// would otherwise be its peers again, and their leader could append another history to its log.
+    #[must_use]
+    pub fn with_forced_out(self, ids: BTreeSet<MemberId>) -> Self {
+        if mutated!(ForcedOutForgottenInReplay) {
+            return self;
+        }
+        Self { forced_out: Arc::new(ids), ..self }
     }
 
     /// This member's ID.
@@ -61,11 +74,23 @@ impl Directory {
         *self.peers.write().unwrap_or_else(PoisonError::into_inner) = peers;
     }
 
+    /// The members that a forcing of this member has removed.
+    #[must_use]
+    pub fn forced_out(&self) -> &BTreeSet<MemberId> {
+        &self.forced_out
+    }
+
+    /// Whether any member was ever removed.
+    #[must_use]
+    pub fn has_removed_any(&self) -> bool {
+        !self.forced_out.is_empty() || !self.peers.read().unwrap_or_else(PoisonError::into_inner).removed.is_empty()
+    }
+
     /// The status of `id`. Removal takes precedence over any other status.
     #[must_use]
     pub fn status_of(&self, id: MemberId) -> PeerStatus {
         let peers = self.peers.read().unwrap_or_else(PoisonError::into_inner);
-        if peers.removed.contains(&id) {
+        if peers.removed.contains(&id) || self.forced_out.contains(&id) {
             PeerStatus::Removed
         } else if id == self.member {
             PeerStatus::Local

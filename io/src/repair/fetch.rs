@@ -7,7 +7,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use detcd_core::ids::{Index, Term};
+use detcd_core::ids::{Index, MemberId, Term};
+use detcd_core::integrity::KnownMembers;
 use detcd_core::membership::Membership;
 use detcd_core::raft::snapshot::Snapshot;
 use futures_util::future::join_all;
@@ -15,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use super::install;
+use super::same_history::SameHistory;
 use crate::boot::execute::BootError;
 use crate::boot::inspect::MemberPaths;
 use crate::boot::refusal::StartRefusal;
@@ -50,8 +52,8 @@ impl FetchRequest {
 /// Why a peer does not send its store.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum FetchError {
-    /// The requester was removed from the cluster.
-    Removed,
+    /// The requester was removed from the peer's cluster. An earlier release does not report that cluster's IDs.
+    Removed(Option<MemberIds>),
     /// The peer is etcd or an earlier detcd.
     Unsupported,
     /// Another peer, or a later attempt, may succeed.
@@ -76,6 +78,29 @@ pub struct PeerState {
     pub revision: Option<i64>,
     /// The peer URLs of all voters, by ID.
     pub voters: BTreeMap<u64, Vec<String>>,
+    /// An earlier release does not report them.
+    pub member_ids: Option<MemberIds>,
+}
+
+/// The IDs in a peer's membership, which show which history the peer has.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct MemberIds {
+    pub current: Vec<u64>,
+    pub removed: Vec<u64>,
+}
+
+impl MemberIds {
+    #[must_use]
+    pub fn of(membership: &Membership) -> Self {
+        let current = membership.iter().map(|member| member.id.0).collect();
+        Self { current, removed: membership.removed().map(|id| id.0).collect() }
+    }
+
+    #[must_use]
+    pub fn to_known(&self) -> KnownMembers {
+        let to_set = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
+        KnownMembers { current: to_set(&self.current), removed: to_set(&self.removed) }
+    }
 }
 
 /// The network, as a repair uses it.
@@ -116,7 +141,7 @@ pub(super) enum AttemptError {
 impl From<FetchError> for AttemptError {
     fn from(error: FetchError) -> Self {
         match error {
-            FetchError::Removed => Self::Fatal(StartRefusal::Removed.into()),
+            FetchError::Removed(_) => Self::Fatal(StartRefusal::Removed.into()),
             FetchError::Unsupported => {
                 Self::Retry("it runs etcd or an earlier detcd, which cannot serve this repair".to_owned())
             }
@@ -172,10 +197,11 @@ pub(super) async fn fetch<D: Disk, B: Backend, F: Future<Output = Result<B, Faul
     disk: &D,
     paths: &MemberPaths,
     open: &impl Fn(PathBuf) -> F,
-    source: &impl StoreSource,
+    source: &SameHistory<'_, impl StoreSource>,
     url: &str,
     request: FetchRequest,
 ) -> Result<FetchedStore, AttemptError> {
+    let sender = source.identify(url).await?;
     let chunks = source.fetch(url, request).await?;
     let directory = paths.repaired_store();
     let result = async {
@@ -184,7 +210,10 @@ pub(super) async fn fetch<D: Disk, B: Backend, F: Future<Output = Result<B, Faul
         receive(open(directory.clone()).await?, chunks).await
     };
     let fault = match result.await {
-        Ok(copy) if request.applied_min <= copy.snapshot.mark.index => return Ok(copy),
+        Ok(copy) if request.applied_min <= copy.snapshot.mark.index => match source.check_store(sender, &copy) {
+            Ok(()) => return Ok(copy),
+            Err(cause) => Fault::Store { action: "use", cause: cause.to_owned() },
+        },
         Ok(copy) => Fault::Store { action: "use", cause: format!("it ends at entry {}", copy.snapshot.mark.index) },
         Err(fault) => fault,
     };
@@ -205,7 +234,7 @@ async fn receive<B: Backend>(store: B, mut chunks: mpsc::Receiver<Bytes>) -> Res
 }
 
 /// Reads a peer's whole store without saving it.
-async fn has_good_copy(source: &impl StoreSource, url: &str, request: FetchRequest) -> bool {
+async fn has_good_copy(source: &SameHistory<'_, impl StoreSource>, url: &str, request: FetchRequest) -> bool {
     let Ok(mut chunks) = source.fetch(url, request).await else { return false };
     let mut decoder = RowDecoder::default();
     loop {

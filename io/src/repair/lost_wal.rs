@@ -9,17 +9,18 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 
 use detcd_core::ids::{Index, Term};
-use detcd_core::integrity::{Barrier, PastVotes};
+use detcd_core::integrity::{Barrier, Lineage, PastVotes};
 use detcd_core::membership::Membership;
 use detcd_core::raft::{HardState, LogPosition, Snapshot};
 use futures_util::future::join_all;
 
 use super::fetch::{AttemptError, Backoff, FetchedStore, fetch, responsive_first, try_peers};
+use super::same_history::SameHistory;
 use super::{FetchError, FetchRequest, HARDWARE_HINT, PeerState, Repair, StateRequest, StoreSource, install, peers};
 use crate::boot::execute::BootError;
 use crate::boot::force_new_cluster::force_log;
 use crate::boot::options::Recovery;
-use crate::boot::{import, marker, received};
+use crate::boot::{forced_out, import, marker, received};
 use crate::disk::{Disk, exists};
 use crate::fault::Fault;
 use crate::marks::Mark;
@@ -33,6 +34,10 @@ use crate::wal::{self, DecodeErrorKind, Keep, Metadata, WalError, Watermark};
 const WAITING_HINT: &str = "the other members must form a quorum without this one. If they are lost for good, start \
     the best survivor with --force-new-cluster and without --auto-cluster. If they run etcd or an earlier detcd, run \
     detcdctl member remove and detcdctl member add, and start this member with an empty data directory";
+const COPIED_WAL_HINT: &str = "this data directory is a copy. If it was copied while the member ran, as with tar or \
+    rsync, its WAL lacks writes that the member has acknowledged, so it waits for a quorum of the others. If most \
+    members start from such copies, stop all of them, choose one with detcdutl survivors, and start it once with \
+    --force-new-cluster and without --auto-cluster. Then add the others with empty data directories";
 
 impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -> F, S: StoreSource>
     Repair<'_, D, O, S>
@@ -44,21 +49,25 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         if config.options.recovery == Recovery::ForceNewCluster {
             return self.salvage_wal(owner, error).await;
         }
-        let mut urls = self.find_peers(owner).await?;
+        let (mut urls, lineage) = self.find_peers(owner).await?;
         if urls.is_empty() {
             return self.accept_short_wal(owner, error).await;
         }
-        tracing::error!(error = describe(&error), hint = HARDWARE_HINT, "repairing the WAL");
+        let is_copy = self.is_copy().await;
+        let hint = if is_copy { COPIED_WAL_HINT } else { HARDWARE_HINT };
+        tracing::error!(error = describe(&error), hint, "repairing the WAL");
+        let hint = if is_copy { COPIED_WAL_HINT } else { WAITING_HINT };
         let history = self.begin(&error).await;
+        let source = SameHistory { source: self.source, requester: owner, lineage, log: None };
         // The member stays out of Raft, so one barrier serves all attempts. The others may lose their quorum after it.
         let passed = OnceLock::new();
         let mut backoff = Backoff::FIRST;
         let (from, (copy, hard_state)) = loop {
-            urls = responsive_first(&urls, |url| self.source.state(url, owner, StateRequest::Current)).await;
-            match try_peers(&urls, |url| self.fetch_after_barrier(url, owner, &passed)).await? {
+            urls = responsive_first(&urls, |url| source.state(url, StateRequest::Current)).await;
+            match try_peers(&urls, |url| self.fetch_after_barrier(&source, url, &passed)).await? {
                 Ok(fetched) => break fetched,
-                Err(_) if can_rejoin && self.are_peers_too_old(&urls, owner).await => return Err(error),
-                Err(errors) => tracing::warn!(errors, hint = WAITING_HINT, "cannot repair the WAL yet; retrying"),
+                Err(_) if can_rejoin && are_peers_too_old(&source, &urls).await => return Err(error),
+                Err(errors) => tracing::warn!(errors, hint, "cannot repair the WAL yet; retrying"),
             }
             backoff.wait().await;
         };
@@ -74,12 +83,6 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         Mark::WalRepaired.hit();
         tracing::info!(from, index = base.position.index.0, term = hard_state.term.0, "repaired the WAL");
         Ok(())
-    }
-
-    async fn are_peers_too_old(&self, urls: &[String], owner: Metadata) -> bool {
-        let requests: Vec<_> = urls.iter().map(|url| self.source.state(url, owner, StateRequest::Current)).collect();
-        let states = join_all(requests).await;
-        states.iter().all(Result::is_err) && states.iter().any(|state| matches!(state, Err(FetchError::Unsupported)))
     }
 
     /// A single member starts, as etcd does, on a WAL that ends early without damage: tar or rsync copied it while the
@@ -123,16 +126,19 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         }
     }
 
-    /// The peer URLs to ask. Empty if this is the only member.
-    async fn find_peers(&self, owner: Metadata) -> Result<Vec<String>, Fault> {
+    /// The peer URLs to ask, which are empty if this is the only member, and what the files show about its history.
+    async fn find_peers(&self, owner: Metadata) -> Result<(Vec<String>, Lineage), Fault> {
         let Self { disk, config, .. } = *self;
         let snapshot_members = peers::snapshot_members(disk, config).await?;
         let snapshot = snap::newest_position(disk, &config.paths.snap()).await?.unwrap_or(LogPosition::ZERO);
-        let (position, members) = match self.read_store().await? {
-            Some((store, members)) if snapshot.index <= store.mark.index => {
+        let store = self.read_store().await?.filter(|(store, _)| snapshot.index <= store.mark.index);
+        // Members may have joined since the snapshot, so without a store, `--initial-cluster` is always worth asking.
+        let has_store = store.is_some();
+        let (position, members) = match store {
+            Some((store, members)) => {
                 (store.mark, members.iter().map(|member| (member.id, member.peer_urls.clone())).collect())
             }
-            _ => (snapshot, snapshot_members),
+            None => (snapshot, snapshot_members),
         };
         // The bootstrap entries, which have term 1, add the members one by one.
         let is_complete = Term(1) < position.term && members.contains_key(&owner.member);
@@ -141,7 +147,10 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
             // The operator may have asked for this repair because of an unreadable sector.
             Err(_) => members.into_iter().filter(|(id, _)| *id != owner.member).collect(),
         };
-        Ok(if is_complete && others.is_empty() { Vec::new() } else { peers::with_initial_cluster(config, others) })
+        let lineage = Lineage::new(others.keys().copied(), forced_out::read(disk, &config.paths).await?);
+        let is_alone = has_store && is_complete && others.is_empty();
+        let urls = if is_alone { Vec::new() } else { peers::with_initial_cluster(config, others) };
+        Ok((urls, lineage))
     }
 
     /// Peers that were wiped or restored have this cluster's IDs, but another history.
@@ -161,57 +170,38 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
 
     async fn fetch_after_barrier(
         &self,
+        source: &SameHistory<'_, S>,
         url: &str,
-        owner: Metadata,
         passed: &OnceLock<(Barrier, PastVotes)>,
     ) -> Result<(FetchedStore, HardState), AttemptError> {
-        let Self { disk, config, open, source, .. } = *self;
+        let Self { disk, config, open, .. } = *self;
         // Checked first, because each barrier would bring a cluster with another history one entry closer.
-        self.check_not_behind(&source.state(url, owner, StateRequest::Current).await?).await?;
+        self.check_not_behind(&source.state(url, StateRequest::Current).await?).await?;
         let (barrier, past) = match passed.get() {
             Some(passed) => *passed,
-            None => self.pass_barrier(url, owner).await.map(|new| *passed.get_or_init(|| new))?,
+            None => self.pass_barrier(source, url).await.map(|new| *passed.get_or_init(|| new))?,
         };
         // On a full disk, the fetch deletes the store, whose applied index may be the only proof of the damage.
         marker::write_wal(disk, &config.paths).await?;
-        let request = FetchRequest { applied_min: barrier.applied, ..FetchRequest::new(owner) };
+        let request = FetchRequest { applied_min: barrier.applied, ..FetchRequest::new(source.requester) };
         let copy = fetch(disk, &config.paths, open, source, url, request).await?;
         let hard_state = barrier.admit(copy.snapshot.mark, past).expect("the fetch checks the applied index");
         Ok((copy, hard_state))
     }
 
-    async fn pass_barrier(&self, url: &str, owner: Metadata) -> Result<(Barrier, PastVotes), AttemptError> {
-        let Self { disk, config, source, .. } = *self;
+    async fn pass_barrier(&self, source: &SameHistory<'_, S>, url: &str) -> Result<(Barrier, PastVotes), AttemptError> {
+        let Self { disk, config, .. } = *self;
         let mut request = StateRequest::AfterBarrier;
         if mutated!(WalRepairWithoutBarrier) {
             request = StateRequest::Current;
         }
-        let state = source.state(url, owner, request).await?;
+        let state = source.state(url, request).await?;
         let barrier = Barrier { applied: Index(state.applied), term: Term(state.term) };
         let past = match Watermark::read(disk, &config.paths.wal_dir).await? {
             Some(watermark) => PastVotes::Copy(watermark.ballot),
-            None => PastVotes::AtMost(self.highest_term(owner, &state).await?),
+            None => PastVotes::AtMost(highest_term(source, &state).await?),
         };
         Ok((barrier, past))
-    }
-
-    /// Asks every other voter that `peer` knows.
-    async fn highest_term(&self, owner: Metadata, peer: &PeerState) -> Result<Term, AttemptError> {
-        let mut highest = peer.term;
-        for (&id, urls) in &peer.voters {
-            if id == owner.member.0 {
-                continue;
-            }
-            let mut term = None;
-            for url in urls {
-                let state = self.source.state(url, owner, StateRequest::Current).await;
-                term = term.or_else(|| state.ok().filter(|state| state.id == id).map(|state| state.term));
-            }
-            let cause =
-                || format!("this member has lost its vote and needs every voter's term, but {id:x} reports none");
-            highest = highest.max(term.ok_or_else(|| AttemptError::Retry(cause()))?);
-        }
-        Ok(Term(highest))
     }
 
     /// Continues from the store and the intact entries after it. Later entries are lost.
@@ -246,6 +236,30 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         );
         Ok(marker::remove_wal(disk, paths).await?)
     }
+}
+
+/// Asks every other voter that `peer` knows.
+async fn highest_term(source: &SameHistory<'_, impl StoreSource>, peer: &PeerState) -> Result<Term, AttemptError> {
+    let mut highest = peer.term;
+    for (&id, urls) in &peer.voters {
+        if id == source.requester.member.0 {
+            continue;
+        }
+        let mut term = None;
+        for url in urls {
+            let state = source.state(url, StateRequest::Current).await;
+            term = term.or_else(|| state.ok().filter(|state| state.id == id).map(|state| state.term));
+        }
+        let cause = || format!("this member has lost its vote and needs every voter's term, but {id:x} reports none");
+        highest = highest.max(term.ok_or_else(|| AttemptError::Retry(cause()))?);
+    }
+    Ok(Term(highest))
+}
+
+async fn are_peers_too_old(source: &SameHistory<'_, impl StoreSource>, urls: &[String]) -> bool {
+    let requests: Vec<_> = urls.iter().map(|url| source.state(url, StateRequest::Current)).collect();
+    let states = join_all(requests).await;
+    states.iter().all(Result::is_err) && states.iter().any(|state| matches!(state, Err(FetchError::Unsupported)))
 }
 
 /// The text of a [`BootError::Wal`] is etcd's, which says that there is no repair.

@@ -6,10 +6,11 @@
 //! Invariants:
 //! - The corrupt store is kept until another copy has passed all checks.
 //! - The member keeps its ID, term and vote, and every log entry that may yet be committed.
+//! - The copy has this member's history, also if members from before a forced new cluster still run.
 //! - The marker is removed last, so a crash at any point leads to another repair.
 //!
-//! Reading order: `peers` (where copies are), `fetch` (getting one), `install`, [`history`] (the rate limit),
-//! `lost_wal`.
+//! Reading order: `peers` (where copies are), `same_history` (which of them are usable), `fetch` (getting one),
+//! `install`, [`history`] (the rate limit), `lost_wal`.
 //! Detection belongs to the store, and ends in [`crate::store::health`]. A host supplies the [`StoreSource`].
 
 mod fetch;
@@ -17,6 +18,7 @@ pub mod history;
 mod install;
 mod lost_wal;
 mod peers;
+mod same_history;
 
 use std::path::PathBuf;
 
@@ -25,8 +27,9 @@ use detcd_core::integrity::RepairLimit;
 use detcd_core::raft::LogPosition;
 
 use self::fetch::{Backoff, responsive_first, try_peers};
-pub use self::fetch::{FetchError, FetchRequest, PeerState, StateRequest, StoreSource};
+pub use self::fetch::{FetchError, FetchRequest, MemberIds, PeerState, StateRequest, StoreSource};
 use self::history::RepairHistory;
+use self::same_history::SameHistory;
 use crate::boot::execute::{BootConfig, BootError, Booted, boot, boot_read_only, lock_and_plan, replay_bytes_max};
 use crate::boot::marker;
 use crate::boot::options::Recovery;
@@ -37,9 +40,11 @@ use crate::marks::Mark;
 use crate::store::backend::Backend;
 use crate::store::online_copy::ChunkLimits;
 use crate::store::scrub::Scrub;
-use crate::wal::{self, Recovered};
+use crate::wal::{self, Recovered, Watermark};
 
 const HARDWARE_HINT: &str = "unless you asked for this repair, check this machine's disk and memory";
+const COPIED_STORE_HINT: &str = "this data directory is a copy. If it was copied while the member ran, its files do \
+    not match, and it needs a peer with an intact store. If all members start from such copies, restore a backup";
 
 /// What a repair needs besides the boot configuration.
 pub struct RepairConfig<S> {
@@ -150,12 +155,16 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         if urls.is_none() && !is_log_complete {
             return Ok(StoreRepair::NoOtherCopy);
         }
-        tracing::error!(%error, hint = HARDWARE_HINT, "repairing the store");
+        let hint = if self.is_copy().await { COPIED_STORE_HINT } else { HARDWARE_HINT };
+        tracing::error!(%error, hint, "repairing the store");
         let history = self.begin(error).await;
         match urls.filter(|_| !is_log_complete) {
             Some(urls) => {
+                let lineage = peers::lineage(disk, config, &log).await?;
+                let requester = log.recovered.metadata;
+                let source = SameHistory { source: self.source, requester, lineage, log: Some(&log) };
                 let mut backoff = Backoff::FIRST;
-                while !self.replace_store_from_peer(&log, &urls).await? {
+                while !self.replace_store_from_peer(&source, &log, &urls).await? {
                     backoff.wait().await;
                     // Shared storage fails on all members at once, and then no peer can help.
                     if verdict == Verdict::Unreadable {
@@ -175,6 +184,15 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
         history.record(disk, &config.paths, self.limit).await;
         marker::remove(disk, &config.paths).await?;
         Ok(StoreRepair::Done)
+    }
+
+    /// Whether the data directory was copied, and the member has not run on the copy yet.
+    async fn is_copy(&self) -> bool {
+        let dir = &self.config.paths.wal_dir;
+        match Watermark::read(self.disk, dir).await {
+            Ok(Some(watermark)) => watermark.is_copy(self.disk, dir).await,
+            Ok(None) | Err(_) => false,
+        }
     }
 
     /// Reads every row, and removes the marker if all are intact.
@@ -212,11 +230,16 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
     }
 
     /// Asks each peer once. Returns whether one has provided a store.
-    async fn replace_store_from_peer(&self, log: &Log, urls: &[String]) -> Result<bool, BootError> {
-        let Self { disk, config, open, source, .. } = *self;
+    async fn replace_store_from_peer(
+        &self,
+        source: &SameHistory<'_, S>,
+        log: &Log,
+        urls: &[String],
+    ) -> Result<bool, BootError> {
+        let Self { disk, config, open, .. } = *self;
         let LogPosition { index, term } = log.base;
-        let request = FetchRequest { requester: log.recovered.metadata, applied_min: index, applied_term: Some(term) };
-        let urls = &responsive_first(urls, |url| source.state(url, request.requester, StateRequest::Current)).await;
+        let request = FetchRequest { requester: source.requester, applied_min: index, applied_term: Some(term) };
+        let urls = &responsive_first(urls, |url| source.state(url, StateRequest::Current)).await;
         let attempt = |url| fetch::fetch(disk, &config.paths, open, source, url, request);
         let (from, copy) = match try_peers(urls, attempt).await? {
             Ok(fetched) => fetched,
@@ -252,5 +275,16 @@ impl Log {
         // A WAL that has lost its tail must not pass for a complete one.
         wal::verify_synced(disk, dir, base.index).await?;
         Ok(Self { base, members: [conf_state.voters, conf_state.learners].concat(), recovered })
+    }
+
+    /// Whether the committed entries rule out that their history has an applied entry at `position`.
+    fn contradicts(&self, position: LogPosition) -> bool {
+        let last = self.recovered.last(self.base).index;
+        let commit = self.recovered.hard_state.commit.min(last).max(self.base.index);
+        if position.index <= commit {
+            return self.recovered.term_at(self.base, position.index).is_some_and(|term| term != position.term);
+        }
+        // Terms never decrease along a log.
+        self.recovered.term_at(self.base, commit).is_some_and(|term| position.term < term)
     }
 }

@@ -3,10 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use detcd_core::ids::MemberId;
+use detcd_core::integrity::Lineage;
 use detcd_core::membership::ConfChangeKind;
 
 use super::Log;
 use crate::boot::execute::BootConfig;
+use crate::boot::forced_out;
 use crate::boot::options::parse_members;
 use crate::codec::entry::decode_conf_change;
 use crate::disk::Disk;
@@ -19,12 +21,25 @@ pub(super) type Members = BTreeMap<MemberId, Vec<String>>;
 
 /// The peer URLs to ask for a store, or `None` if this is the only member.
 ///
-/// The list may be out of date. That is safe, because a peer checks the cluster ID.
+/// The list may be out of date, and may lead to members that a forcing has removed. [`lineage`] tells them apart.
 pub(super) async fn urls<D: Disk>(disk: &D, config: &BootConfig, log: &Log) -> Result<Option<Vec<String>>, Fault> {
     let mut members: Members = log.members.iter().map(|id| (MemberId(*id), Vec::new())).collect();
     members.extend(snapshot_members(disk, config).await?);
     let others = others_after(members, &log.recovered);
     Ok((!others.is_empty()).then(|| with_initial_cluster(config, others)))
+}
+
+/// What the WAL shows about this member's history.
+pub(super) async fn lineage<D: Disk>(disk: &D, config: &BootConfig, log: &Log) -> Result<Lineage, Fault> {
+    let mut members: Members = log.members.iter().map(|id| (MemberId(*id), Vec::new())).collect();
+    // An old etcd did not list the members in its snapshot records. Otherwise those are more reliable, because the
+    // newest intact `.snap` file may be from before a forcing.
+    if members.is_empty() {
+        members = snapshot_members(disk, config).await?;
+    }
+    let mut forced_out = forced_out::read(disk, &config.paths).await?;
+    forced_out.extend(forced_out::in_log(&log.recovered));
+    Ok(Lineage::new(others_after(members, &log.recovered).into_keys(), forced_out))
 }
 
 /// The members in the newest `.snap` file.

@@ -176,7 +176,8 @@ async fn assemble_and_run<H: Host>(
     let memory = MemoryBudget::new(config.limits.memory);
     let (inbox, arrivals) = inbox_with_budget(memory.clone());
     let (receiver, snapshots) = receiver(disk.clone(), &config.data.paths.snap());
-    let directory = Directory::new(booted.metadata.cluster, booted.metadata.member);
+    let directory =
+        Directory::new(booted.metadata.cluster, booted.metadata.member).with_forced_out(booted.forced_out.clone());
     let endpoint =
         PeerEndpoint { directory: directory.clone(), inbox: inbox.clone(), snapshots, store: booted.store.clone() };
     let Network { transport, forward } = host.connect(endpoint);

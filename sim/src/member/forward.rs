@@ -108,6 +108,10 @@ impl MemberClient for SimForward {
         self.call(&urls, |member| async move { Ok(member.maintenance().is_defragmenting()) })
     }
 
+    fn learner_limit(&self, urls: Vec<String>) -> ForwardFuture<Option<usize>> {
+        self.call(&urls, |member| async move { Ok(Some(member.store().membership().learners_max())) })
+    }
+
     fn health(&self, urls: Vec<String>, padding: usize) -> ForwardFuture<health::Response> {
         let slot = urls.iter().find_map(|url| self.net.slot_of(url));
         let is_dropped = slot.is_some_and(|slot| self.net.drops((self.slot, slot), padding));

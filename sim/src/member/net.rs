@@ -96,6 +96,8 @@ struct Inner {
 #[derive(Default)]
 struct Socket {
     id: MemberId,
+    /// Whether its peers take this member for etcd.
+    poses_as_etcd: bool,
     inbox: Option<Inbox>,
     closed_port: ClosedPort,
     writers: Vec<AcceptedStream>,
@@ -220,6 +222,11 @@ impl Net {
     #[must_use]
     pub fn id_at(&self, slot: usize) -> MemberId {
         self.lock().sockets[slot].id
+    }
+
+    /// Sets whether the member at `slot` looks like etcd to its peers. It still runs detcd.
+    pub(crate) fn set_poses_as_etcd(&self, slot: usize, poses_as_etcd: bool) {
+        self.lock().sockets[slot].poses_as_etcd = poses_as_etcd;
     }
 
     /// Whether the member at `slot` knows no peers.

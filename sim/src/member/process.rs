@@ -80,6 +80,8 @@ pub(crate) enum MemberEvent {
     Restarting { corruption: Option<Fault> },
     /// The member has set its corrupt WAL aside, and starts again to join under a new ID.
     Rejoining,
+    /// The member lacked the memory to load a snapshot beside its store, and starts again to load it.
+    Reloading,
 }
 
 /// State shared by all incarnations of a member.
@@ -248,6 +250,7 @@ pub(crate) async fn run_incarnation(
     };
     let rejoins = matches!(stopped, start::Stopped::ForRejoin);
     let is_fenced = matches!(stopped, start::Stopped::ForFence);
+    let reloads = matches!(stopped, start::Stopped::ForReload);
     if rejoins
         && let Some(node_config) = node_config
         && let Some(deployment) = &node_config.deployment
@@ -259,6 +262,7 @@ pub(crate) async fn run_incarnation(
         Ok(Next::Exit(ExitReason::Signal(()))) => MemberEvent::Stopped,
         Ok(Next::Exit(ExitReason::Removed)) => MemberEvent::Removed,
         Ok(Next::Restart { .. }) if rejoins || is_fenced => MemberEvent::Rejoining,
+        Ok(Next::Restart { .. }) if reloads => MemberEvent::Reloading,
         Ok(Next::Restart { corruption }) => MemberEvent::Restarting { corruption },
         Err(fault) => MemberEvent::Faulted(fault),
     }

@@ -14,7 +14,6 @@ use detcd_io::fault::Fault;
 use detcd_io::peer::Transport as _;
 use detcd_io::repair::StoreSource;
 use detcd_io::repair::history::RepairHistory;
-use detcd_io::snap::membership;
 use detcd_io::store::lmdb::Lmdb;
 use detcd_io::wal::Metadata;
 use detcd_member::compose::Assembled;
@@ -142,7 +141,7 @@ impl<'a> Host for RealHost<'a> {
         let PeerEndpoint { directory, inbox, snapshots, store } = endpoint;
         let config = self.resources.config;
         start_lines::starting(config, Metadata { member: directory.member(), cluster: directory.cluster() });
-        let members: Membership = Arc::new(move || membership::json(&store.membership()).into());
+        let members: Membership = Arc::new(move || store.membership());
         let urls: Vec<String> = config.urls.advertise_peer.iter().map(ToString::to_string).collect();
         let dialer = self.ports.dialer.clone();
         let network = Network::new(directory, inbox, snapshots, members, &urls, dialer.clone(), Arc::default());

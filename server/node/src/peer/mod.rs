@@ -18,11 +18,14 @@
 //! - [`members_api`], [`member_client`]: server and client of the member API
 //! - [`repair`]: the transfer of a store to a member whose own is corrupt
 //! - [`auto_cluster`]: the polls of automatic membership
+//! - `archive_reader`: the backup archive in its ranking of survivors
+//! - [`sender_members`]: the membership of an unknown sender, which a forced member checks
 //! - [`serve`]: peer connections
 //! - [`starting`], [`discovery`]: the peer port and membership lookup during startup
 //! - [`headers`], [`client`], [`timeouts`]: HTTP helpers and timeouts
 //! - [`probe`], [`counters`]: monitoring
 
+mod archive_reader;
 pub(crate) mod auto_cluster;
 mod client;
 pub(crate) mod discovery;
@@ -36,6 +39,7 @@ mod remote;
 pub(crate) mod repair;
 pub(crate) mod repair_tokens;
 mod routes;
+mod sender_members;
 pub(crate) mod serve;
 pub(crate) mod starting;
 mod stream_reader;
@@ -52,8 +56,9 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use axum::http::header::HeaderValue;
 use axum::http::request::Builder;
-use bytes::Bytes;
 use detcd_core::ids::MemberId;
+use detcd_core::integrity::SenderMembers;
+use detcd_core::membership;
 use detcd_core::raft::Message;
 use detcd_io::clock::Instant;
 use detcd_io::copier::{Format, StoreCopy};
@@ -69,8 +74,8 @@ use remote::Remote;
 pub(crate) use routes::router;
 use streams_task::StreamsTask;
 
-/// Returns the current membership in the format of etcd's v2 store.
-pub(crate) type Membership = Arc<dyn Fn() -> Bytes + Send + Sync>;
+/// Returns the current membership.
+pub(crate) type Membership = Arc<dyn Fn() -> Arc<membership::Membership> + Send + Sync>;
 
 /// State shared by all connections.
 pub(crate) struct Shared {
@@ -205,6 +210,18 @@ impl Transport for Network {
 
     fn supports_fast_failover(&self, member: MemberId) -> bool {
         self.peer(member).is_some_and(|remote| remote.supports_fast_failover())
+    }
+
+    fn runs_etcd(&self, member: MemberId) -> bool {
+        self.peer(member).is_some_and(|remote| remote.runs_etcd())
+    }
+
+    fn is_known_as_started_by(&self, peer: MemberId) -> bool {
+        self.any_remote(peer).is_some_and(|remote| remote.knows_local_as_started())
+    }
+
+    fn members_of(&self, sender: MemberId) -> Option<SenderMembers> {
+        sender_members::latest(&self.any_remote(sender)?)
     }
 
     fn snapshot_format(&self, of: MemberId) -> Format {

@@ -12,6 +12,7 @@ use detcd_core::raft::Message;
 use detcd_io::clock::Instant;
 use detcd_io::copier::{Format, StoreCopy};
 use detcd_io::peer::{Incoming, codec};
+use detcd_io::snap::membership;
 use detcd_io::stats::add;
 use http_body::{Body, Frame};
 use http_body_util::BodyExt as _;
@@ -68,7 +69,8 @@ async fn post(remote: &Remote, connection: &mut Option<Connection>, message: &Me
         }
         let request = remote.shared.with_identity(Request::post("/raft"));
         let request = request.header(CONTENT_TYPE, HeaderValue::from_static("application/protobuf"));
-        let request = request.body(full_body(bytes.into())).map_err(io::Error::other)?;
+        let mut request = request.body(full_body(bytes.into())).map_err(io::Error::other)?;
+        remote.announce_started(request.headers_mut());
         let connection = connection.as_mut().expect("opened above");
         check_accepted(remote, connection.send(request, timeouts::POST).await?).await
     };
@@ -167,7 +169,7 @@ const FOREVER: std::time::Duration = std::time::Duration::from_secs(30 * 24 * 36
 fn snapshot_head(remote: &Remote, message: &Message) -> Bytes {
     let mut wire = codec::to_proto(remote.local(), remote.id(), message);
     if let Some(snapshot) = &mut wire.snapshot {
-        snapshot.data = Some((remote.shared.membership)());
+        snapshot.data = Some(membership::json(&(remote.shared.membership)()).into());
     }
     let mut head = BytesMut::with_capacity(8 + wire.encoded_len());
     head.put_u64(wire.encoded_len() as u64);

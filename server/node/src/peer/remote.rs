@@ -8,6 +8,7 @@ mod backoff;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use axum::http::{HeaderMap, HeaderValue};
 use detcd_core::ids::MemberId;
 use detcd_core::raft::Message;
 use detcd_io::boot::url::Url;
@@ -24,7 +25,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 use self::backoff::Backoff;
 use super::client::is_rejection;
 use super::stream_writer::{self, StreamBody};
-use super::{Shared, pipeline, probe, stream_reader};
+use super::{Shared, headers, pipeline, probe, sender_members, stream_reader};
 use crate::telemetry::peer_counters::PeerTraffic;
 use crate::transport::dialer::Dialer;
 
@@ -37,6 +38,7 @@ pub(super) struct Remote {
     writers: StreamWriters,
     pub(super) posts: Outbox,
     pub(super) snapshots: Snapshots,
+    pub(super) members: Mutex<sender_members::Cache>,
     /// Signals a lost message that has not been reported to the engine yet.
     message_lost: Notify,
     inbound: Mutex<InboundStreams>,
@@ -83,6 +85,10 @@ struct InboundStreams {
     since: Option<Instant>,
     /// As announced in the peer's last stream request.
     supports_fast_failover: bool,
+    /// Whether that request came from etcd.
+    runs_etcd: bool,
+    /// As announced in the peer's last POST or stream response.
+    knows_local_as_started: bool,
 }
 
 /// Counts a stream from the peer as open until dropped.
@@ -111,6 +117,7 @@ impl Remote {
             writers: StreamWriters::new(memory),
             posts: Outbox::new(limits::PIPELINE_MESSAGES_MAX, limits::ByteLimits::of(memory).outbox, memory),
             snapshots: Snapshots { in_flight: Semaphore::new(1), format: Mutex::new(Format::Bbolt) },
+            members: Mutex::default(),
             message_lost: Notify::new(),
             inbound: Mutex::default(),
             traffic: if is_unknown { Arc::default() } else { shared.counts.for_peer(id) },
@@ -230,6 +237,31 @@ impl Remote {
 
     pub(super) fn set_supports_fast_failover(&self, is_supported: bool) {
         self.inbound.lock().unwrap_or_else(PoisonError::into_inner).supports_fast_failover = is_supported;
+    }
+
+    pub(super) fn runs_etcd(&self) -> bool {
+        self.inbound.lock().unwrap_or_else(PoisonError::into_inner).runs_etcd
+    }
+
+    pub(super) fn set_runs_etcd(&self, runs_etcd: bool) {
+        self.inbound.lock().unwrap_or_else(PoisonError::into_inner).runs_etcd = runs_etcd;
+    }
+
+    /// Tells the peer whether this member's membership shows that it has started before.
+    pub(super) fn announce_started(&self, map: &mut HeaderMap) {
+        if (self.shared.membership)().get(self.id).is_some_and(|member| !member.client_urls.is_empty()) {
+            map.insert(headers::RECIPIENT_STARTED, HeaderValue::from_static("1"));
+        }
+    }
+
+    /// Records the peer's announcement. It must be recorded before the messages that follow these headers.
+    pub(super) fn record_started(&self, map: &HeaderMap) {
+        let is_started = map.contains_key(headers::RECIPIENT_STARTED);
+        self.inbound.lock().unwrap_or_else(PoisonError::into_inner).knows_local_as_started = is_started;
+    }
+
+    pub(super) fn knows_local_as_started(&self) -> bool {
+        self.inbound.lock().unwrap_or_else(PoisonError::into_inner).knows_local_as_started
     }
 
     pub(super) fn has_dialed(&self) -> bool {

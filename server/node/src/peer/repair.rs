@@ -129,7 +129,10 @@ async fn send(
     let response = connection.send(request, RESPONSE_TIMEOUT).await.map_err(unavailable)?;
     match response.status() {
         StatusCode::OK => Ok((response, connection)),
-        StatusCode::GONE => Err(FetchError::Removed),
+        StatusCode::GONE => {
+            let body = read_body(response).await.map_err(unavailable)?;
+            Err(FetchError::Removed(serde_json::from_slice(&body).ok()))
+        }
         StatusCode::NOT_FOUND => Err(FetchError::Unsupported),
         _ => Err(unavailable(String::from_utf8_lossy(read_body(response).await.unwrap_or_default().trim_ascii()))),
     }
@@ -224,7 +227,7 @@ async fn respond_if_confirmed<B: Backend, F: Future<Output = Result<Body, FetchE
     match body.await {
         Ok(body) => Response::new(body),
         Err(FetchError::Unsupported) => text(StatusCode::NOT_FOUND, String::new()),
-        Err(FetchError::Removed) => text(StatusCode::GONE, "removed member\n".to_owned()),
+        Err(FetchError::Removed(ids)) => text(StatusCode::GONE, serde_json::to_string(&ids).unwrap_or_default()),
         Err(FetchError::Unavailable(cause)) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{cause}\n")),
     }
 }

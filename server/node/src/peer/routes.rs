@@ -10,7 +10,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::header::{ALLOW, CONTENT_TYPE, HeaderValue, LOCATION};
 use axum::http::{HeaderMap, Method, Request, Response, StatusCode};
-use axum::routing::any;
+use axum::routing::{any, get};
 use bytes::{Bytes, BytesMut};
 use detcd_common::log::timestamp;
 use detcd_common::program::VERSION;
@@ -28,7 +28,7 @@ use http_body_util::BodyExt as _;
 use tokio::time::timeout;
 
 use super::receive::{self, snapshot};
-use super::{Network, headers, timeouts};
+use super::{Network, headers, sender_members, timeouts};
 use crate::http::text;
 
 /// The routes under `/raft`.
@@ -38,6 +38,7 @@ pub(crate) fn router(network: Network) -> Router {
         .route(receive::path(Format::Bbolt), any(|network, request| snapshot(network, request, Format::Bbolt)))
         .route(receive::path(Format::Rows), any(|network, request| snapshot(network, request, Format::Rows)))
         .route("/raft/probing", any(probing))
+        .route(sender_members::PATH, get(sender_members::serve))
         .route("/raft/stream", any(redirect_to_slash))
         .route("/raft/stream/", any(stream))
         .route("/raft/stream/{*of}", any(stream))
@@ -95,12 +96,14 @@ impl Network {
         })
     }
 
-    /// Registers the sender of a POST so that it can receive responses, and records the snapshot format that it
-    /// accepts.
+    /// Registers the sender of a POST so that it can receive responses, and records what it announces.
     pub(super) fn register_sender(&self, headers: &HeaderMap) {
         let id = headers::text(headers, &headers::FROM).and_then(headers::parse_id);
         if let (Some(id), Some(urls)) = (id, headers::text(headers, &headers::PEER_URLS)) {
             self.add_unknown_peer(id, urls);
+        }
+        if let Some(remote) = id.and_then(|id| self.any_remote(id)) {
+            remote.record_started(headers);
         }
         if let Some(remote) = id.and_then(|id| self.peer(id)) {
             remote.snapshots.set_format(headers::snapshot_format(headers));
@@ -155,7 +158,9 @@ fn open_stream(network: &Network, path: &str, headers: &HeaderMap) -> Response<B
     }
     remote.snapshots.set_format(headers::snapshot_format(headers));
     remote.set_supports_fast_failover(headers.contains_key(headers::FAST_FAILOVER));
+    remote.set_runs_etcd(headers::is_from_etcd(headers));
     let mut response = Response::new(Body::new(remote.attach_stream(kind)));
+    remote.announce_started(response.headers_mut());
     // Tells the server to move this connection to the streams task.
     response.extensions_mut().insert(network.shared.streams.clone());
     response

@@ -104,7 +104,10 @@ async fn open(remote: &Remote, kind: Kind, connection: &mut Connection) -> io::R
         return Err(io::Error::new(io::ErrorKind::Unsupported, "peer reports no version that supports streams"));
     }
     match response.status() {
-        StatusCode::OK => Ok(response.into_body()),
+        StatusCode::OK => {
+            remote.record_started(response.headers());
+            Ok(response.into_body())
+        }
         StatusCode::GONE => {
             // Delivery fails only if the driver has stopped.
             let _ = shared.inbox.deliver(Incoming::Removed { by: remote.id() }).await;

@@ -1,10 +1,12 @@
 //! Transport tests over real sockets: streams, reconnects, unknown peers, snapshots and misbehaving clients.
 
+mod sender_members;
 mod snapshots;
 mod thin_links;
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use bytes::{Buf as _, BufMut as _, BytesMut};
 use detcd_core::ids::{Index, Term};
 use detcd_core::raft::{Configuration, Entry, EntryKind, LogPosition, Snapshot};
@@ -52,7 +54,7 @@ impl TestPeer {
         tokio::spawn(receiver.run());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let membership: Membership = Arc::new(|| Bytes::from_static(b"{}"));
+        let membership: Membership = Arc::new(Arc::default);
         let network = Network::new(
             directory.clone(),
             inbox,

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use detcd_core::raft::LogPosition;
 use detcd_io::codec::entry::Field;
 use detcd_io::copier::StoreCopy;
-use detcd_io::repair::{FetchError, FetchRequest, PeerState, StateRequest};
+use detcd_io::repair::{FetchError, FetchRequest, MemberIds, PeerState, StateRequest};
 use detcd_io::store::backend::Backend;
 use detcd_io::store::buckets::{Bucket, RevisionKey};
 use detcd_io::wal::Metadata;
@@ -25,7 +25,7 @@ pub fn requester_urls<B: Backend>(member: &ServerContext<B>, requester: Metadata
         return Err(unavailable("cluster ID mismatch"));
     }
     if membership.is_removed(id) {
-        return Err(FetchError::Removed);
+        return Err(FetchError::Removed(Some(MemberIds::of(&membership))));
     }
     let requester = membership.get(id).ok_or_else(|| unavailable("it does not know this member yet"))?;
     Ok(requester.peer_urls.clone())
@@ -44,7 +44,8 @@ pub async fn state<B: Backend>(member: &ServerContext<B>, request: StateRequest)
     let membership = member.store().membership();
     let voters = membership.iter().filter(|peer| !peer.is_learner).map(|peer| (peer.id.0, peer.peer_urls.clone()));
     let term = member.driver().state().term().0;
-    Ok(PeerState { id: member.identity().member.0, term, applied, revision, voters: voters.collect() })
+    let member_ids = Some(MemberIds::of(&membership));
+    Ok(PeerState { id: member.identity().member.0, term, applied, revision, voters: voters.collect(), member_ids })
 }
 
 /// A verified row of table `key`, whatever the state of the other rows. `None` if it is compacted or not yet committed.

@@ -69,6 +69,44 @@ async fn wiped_member_rejoins_via_log_or_snapshot_but_cannot_bootstrap() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wiped_member_that_starts_alone_does_not_elect_a_stale_member() {
+    let mut cluster = Cluster::start(3).await;
+    let leader = cluster.leader().await;
+    let (wiped, stale) = ((leader + 1) % 3, (leader + 2) % 3);
+    // The stale member must know that the wiped one has started before.
+    cluster.nodes[stale].put("before", "").await;
+    cluster.nodes[stale].signal(nix::sys::signal::Signal::SIGTERM);
+    cluster.nodes[stale].wait_for_exit();
+    cluster.nodes[leader].put("acknowledged", "").await;
+    cluster.nodes[leader].kill();
+    cluster.nodes[wiped].kill();
+    std::fs::remove_dir_all(cluster.nodes[wiped].test_dir.data_dir()).unwrap();
+
+    // The second start finds the data directory that the first has bootstrapped.
+    for is_restart in [false, true] {
+        std::fs::remove_file(cluster.nodes[wiped].test_dir.directory.join("log")).unwrap();
+        cluster.nodes[wiped].spawn();
+        if !is_restart {
+            cluster.nodes[wiped].test_dir.wait_for_log("starting etcd server").await;
+            cluster.nodes[stale].spawn();
+        }
+        let test_dir = &cluster.nodes[wiped].test_dir;
+        let has_decided = || ["refusing to vote", "published local"].iter().any(|line| test_dir.log().contains(line));
+        test_dir.wait_until("the member neither voted nor refused", has_decided);
+        if !is_restart {
+            cluster.nodes[wiped].kill();
+        }
+    }
+    cluster.nodes[leader].start().await;
+
+    for node in &mut cluster.nodes {
+        node.wait_until_serving().await;
+        let range = pb::RangeRequest { key: "acknowledged".into(), ..Default::default() };
+        assert_eq!(node.kv().range(range).await.unwrap().into_inner().count, 1, "an acknowledged write was lost");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_restarted_on_stale_data_dir_exits() {
     let mut cluster = Cluster::start(3).await;
     let (leader, stale) = (cluster.leader().await, cluster.follower().await);
@@ -92,6 +130,57 @@ async fn member_restarted_on_stale_data_dir_exits() {
     let log = cluster.nodes[stale].test_dir.log();
     assert_eq!(status.code(), Some(1), "{log}");
     assert!(log.contains("its log was corrupted, truncated or lost"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_exits_and_keeps_its_writes_if_the_quorum_was_reverted() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.nodes[0].put("before", "").await;
+    cluster.wait_for_convergence().await;
+    let copy_of = |data_dir: &std::path::Path| data_dir.with_extension("copy");
+    for node in &mut cluster.nodes[..2] {
+        node.kill();
+        let data_dir = node.test_dir.data_dir();
+        assert!(
+            std::process::Command::new("cp")
+                .arg("-r")
+                .arg(&data_dir)
+                .arg(copy_of(&data_dir))
+                .status()
+                .unwrap()
+                .success()
+        );
+    }
+    cluster.nodes[..2].iter_mut().for_each(|node| node.spawn());
+    // More entries than the reverted members will write before they reach the third.
+    for _ in 0..30 {
+        cluster.nodes[cluster.leader().await].put("lost", "").await;
+    }
+    let newest = cluster.wait_for_convergence().await;
+    cluster.nodes[2].signal(nix::sys::signal::Signal::SIGTERM);
+    cluster.nodes[2].wait_for_exit();
+    for node in &mut cluster.nodes[..2] {
+        node.kill();
+        let data_dir = node.test_dir.data_dir();
+        std::fs::remove_dir_all(&data_dir).unwrap();
+        std::fs::rename(copy_of(&data_dir), &data_dir).unwrap();
+    }
+    // A leader is followed only if its term is not behind, and each restart raises the term.
+    for _ in 0..6 {
+        cluster.nodes[..2].iter_mut().for_each(|node| node.spawn());
+        cluster.leader().await;
+        cluster.nodes[..2].iter_mut().for_each(|node| node.kill());
+    }
+    cluster.nodes[..2].iter_mut().for_each(|node| node.spawn());
+    cluster.nodes[cluster.leader().await].put("other", "").await;
+
+    cluster.nodes[2].spawn();
+    cluster.nodes[2].test_dir.wait_for_log("than the one that this member has committed").await;
+    assert_eq!(cluster.nodes[2].wait_for_exit().code(), Some(1));
+    cluster.nodes[..2].iter_mut().for_each(|node| node.kill());
+    cluster.nodes[2].test_dir.force_new_cluster();
+    cluster.nodes[2].start().await;
+    assert_eq!(cluster.nodes[2].put("after", "").await, newest + 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -5,6 +5,8 @@
 mod campaign;
 mod cluster;
 mod dataset;
+mod history;
+mod passes;
 mod single;
 mod values;
 mod wal;

@@ -330,3 +330,36 @@ async fn copy_does_not_excuse_an_entry_that_is_misread_as_a_hard_state() {
     assert!(!node.wait_for_exit().success());
     assert!(!node.test_dir.log().contains("the WAL ends early"));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_that_all_start_from_live_copies_name_the_cause_and_the_way_out() {
+    let mut cluster = Cluster::start_with_flags(3, &LAZY_STORE).await;
+    put_zeros(&cluster.nodes[0], &["key-1"]).await;
+    let copy_wal = |node: &Node| {
+        wait_until_synced(node, "key-1");
+        tail(node)
+    };
+    let copies: Vec<_> = cluster.nodes.iter().map(copy_wal).collect();
+    put_zeros(&cluster.nodes[0], &["key-2"]).await;
+    for node in &cluster.nodes {
+        wait_until_synced(node, "key-2");
+    }
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    for (node, (file, copied)) in cluster.nodes.iter_mut().zip(copies) {
+        file.set_len(copied.len() as u64).unwrap();
+        replace_watermark_with_copy(node);
+        node.spawn();
+    }
+    for Node { test_dir, .. } in &cluster.nodes {
+        test_dir.wait_for_log("cannot repair the WAL yet").await;
+        let log = test_dir.log();
+        assert!(!log.contains("disk and memory"), "{log}");
+        let waiting = log.lines().find(|line| line.contains("cannot repair the WAL yet")).unwrap();
+        assert!(waiting.contains("copied while the member ran") && waiting.contains("--force-new-cluster"), "{log}");
+    }
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    let node = &mut cluster.nodes[0];
+    node.test_dir.force_new_cluster();
+    node.start().await;
+    assert_eq!(count(node).await, 1);
+}

@@ -1,15 +1,19 @@
 //! One member's simulated transport for Raft messages and chunked snapshots. A snapshot may be interrupted, truncated
 //! or corrupted.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use detcd_core::ids::MemberId;
+use detcd_core::integrity::SenderMembers;
+use detcd_core::membership::Membership;
 use detcd_core::raft::Message;
 use detcd_io::clock::Instant;
 use detcd_io::copier::{Format, StoreCopy};
 use detcd_io::peer::codec::{self, Decoded, Envelope};
 use detcd_io::peer::{Incoming, Peer, SnapshotBody, SnapshotRefused, Transport};
+use detcd_io::repair::MemberIds;
 use prost::Message as _;
 use tokio::sync::oneshot;
 
@@ -156,6 +160,14 @@ fn corrupt(chunk: &Bytes, chunk_start: u64, offset: u64) -> Bytes {
     bytes.map(|(byte, position)| if is_corrupt(position) { !byte } else { *byte }).collect()
 }
 
+impl SimTransport {
+    /// The applied membership of a running member. Reading it takes no simulated time.
+    fn membership_of(&self, member: MemberId) -> Option<Arc<Membership>> {
+        let slot = self.net.lock().sockets.iter().position(|socket| socket.id == member)?;
+        Some(self.net.server_at(slot)?.0.store().membership())
+    }
+}
+
 impl Transport for SimTransport {
     fn send(&self, to: MemberId, message: Message) {
         self.net.send(self.slot, to, &message);
@@ -163,6 +175,26 @@ impl Transport for SimTransport {
 
     fn supports_fast_failover(&self, _: MemberId) -> bool {
         true
+    }
+
+    fn runs_etcd(&self, member: MemberId) -> bool {
+        let inner = self.net.lock();
+        let is_peer = inner.sockets[self.slot].id != member;
+        is_peer && inner.sockets.iter().any(|socket| socket.id == member && socket.poses_as_etcd)
+    }
+
+    fn is_known_as_started_by(&self, peer: MemberId) -> bool {
+        let Some(membership) = self.membership_of(peer) else { return false };
+        membership.get(self.net.id_at(self.slot)).is_some_and(|member| !member.client_urls.is_empty())
+    }
+
+    fn members_of(&self, sender: MemberId) -> Option<SenderMembers> {
+        let known = MemberIds::of(&*self.membership_of(sender)?).to_known();
+        Some(if self.runs_etcd(sender) {
+            SenderMembers::CurrentOnly(known.current)
+        } else {
+            SenderMembers::Complete(known)
+        })
     }
 
     fn snapshot_format(&self, member: MemberId) -> Format {
