@@ -484,6 +484,25 @@ tests:
               cause: An object was deleted, truncated or altered. The leader uploads a new snapshot, but older restore points may be lost.
               next_step: Run `detcdutl backup verify URL --all`, and check the lifecycle rules and what else writes to the bucket.
 
+  - name: DetcdBackupAhead fires while any member reports it
+    interval: 1m
+    input_series:
+      - series: etcd_backup_ahead{job="detcd", instance="a"}
+        values: 0x10 1x10 0x10
+      - series: etcd_backup_ahead{job="detcd", instance="b"}
+        values: 0x32
+    alert_rule_test:
+      - {alertname: DetcdBackupAhead, eval_time: 10m}
+      - alertname: DetcdBackupAhead
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: detcd, severity: critical}
+            exp_annotations:
+              summary: The backup of detcd has writes that the cluster lacks.
+              cause: The cluster was forced or rolled back to a state before its backup, or a copy of it uses the same archive.
+              next_step: Run `detcdutl backup list URL`, and restore the previous timeline if you need its writes.
+      - {alertname: DetcdBackupAhead, eval_time: 25m}
+
   - name: DetcdBackupSnapshotOld fires only beyond its threshold
     interval: 1m
     input_series:

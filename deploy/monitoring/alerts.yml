@@ -253,6 +253,14 @@ groups:
           cause: An object was deleted, truncated or altered. The leader uploads a new snapshot, but older restore points may be lost.
           next_step: Run `detcdutl backup verify URL --all`, and check the lifecycle rules and what else writes to the bucket.
 
+      - alert: DetcdBackupAhead
+        expr: max by (job) (etcd_backup_ahead{job=~".*etcd.*"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The backup of {{ $labels.job }} has writes that the cluster lacks."
+          cause: The cluster was forced or rolled back to a state before its backup, or a copy of it uses the same archive.
+          next_step: Run `detcdutl backup list URL`, and restore the previous timeline if you need its writes.
+
       - alert: DetcdBackupSnapshotOld
         expr: time() - max by (job) (etcd_backup_last_snapshot_timestamp_seconds{job=~".*etcd.*"})
           > 2 * max by (job) (etcd_backup_snapshot_interval_seconds) + 600

@@ -10,6 +10,7 @@
 //! - [`clock`]: the time that most clocks agree on
 //! - [`times`]: the restore point for a time
 //! - [`ownership`]: whether a cluster may continue a timeline
+//! - [`standing`]: whether the archive is ahead of a survivor
 //! - [`record`]: claims and the results of verifications
 //! - [`status`]: what a member reports
 //! - [`schedule`]: the uploader's state machine
@@ -21,6 +22,7 @@ pub mod record;
 pub mod retention;
 pub mod schedule;
 pub mod segment;
+pub mod standing;
 pub mod status;
 pub mod times;
 

@@ -59,10 +59,14 @@ impl LocalHistory {
     #[must_use]
     pub fn continues(&self, claims: impl IntoIterator<Item = Claim>, newest: Option<&Segment>) -> bool {
         !claims.into_iter().any(|claim| self.claim.is_fenced_by(claim))
-            && newest.is_none_or(|newest| {
-                newest.index <= self.index
-                    && newest.revision <= self.revision
-                    && self.fingerprint.is_none_or(|fingerprint| fingerprint == newest.fingerprint)
-            })
+            && newest.is_none_or(|newest| !self.lacks(newest))
+    }
+
+    /// Whether the newest segment of the timeline shows entries that are not in the local history.
+    #[must_use]
+    pub fn lacks(&self, newest: &Segment) -> bool {
+        self.index < newest.index
+            || self.revision < newest.revision
+            || self.fingerprint.is_some_and(|fingerprint| fingerprint != newest.fingerprint)
     }
 }

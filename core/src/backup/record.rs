@@ -16,6 +16,9 @@ pub const BEFORE_ALL: &str = "records/a";
 pub const AFTER_PROBES: &str = "records/check";
 /// How many claims and how many passed checks expiry keeps.
 const KEPT: usize = 8;
+/// How long a [`Record::Child`] is reported as a problem. The operator may decide to do without the parent's writes,
+/// and must not have to delete them to end the alert.
+const CHILD_REPORTED_MILLIS: u64 = 86_400_000;
 
 /// The version of the archive format that a leader writes.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -41,6 +44,11 @@ pub enum Record {
         millis: u64,
         nonce: u64,
     },
+    /// At this time, the cluster left the timeline `parent`, because that has writes which the cluster lacks.
+    Child {
+        millis: u64,
+        parent: u64,
+    },
     Claim(Claim, Format),
 }
 
@@ -52,6 +60,7 @@ impl Record {
             Self::Probe { nonce } => format!("{DIRECTORY}/access-{nonce:016x}"),
             Self::Passed { millis, revision } => format!("{DIRECTORY}/check-{millis}-passed-{revision}"),
             Self::Failed { millis, nonce } => format!("{DIRECTORY}/check-{millis}-failed-{nonce:016x}"),
+            Self::Child { millis, parent } => format!("{DIRECTORY}/child-{millis}-{parent:016x}"),
             Self::Claim(Claim { term, nonce }, format) => {
                 format!("{}-{nonce:016x}-{}", Self::before_claims(term), format as u8)
             }
@@ -74,6 +83,7 @@ impl Record {
                 Self::Passed { millis: millis.parse().ok()?, revision: revision.parse().ok()? }
             }
             ["check", millis, "failed", nonce] => Self::Failed { millis: millis.parse().ok()?, nonce: hex(nonce)? },
+            ["child", millis, parent] => Self::Child { millis: millis.parse().ok()?, parent: hex(parent)? },
             ["claim", term, nonce, format] => {
                 let format = if format == "1" { Format::V1 } else { Format::V2 };
                 Self::Claim(Claim { term: term.parse().ok()?, nonce: hex(nonce)? }, format)
@@ -146,6 +156,13 @@ impl Records {
         new.map(|(_, millis)| *millis).max()
     }
 
+    /// Whether the cluster has recently left a timeline that has writes which it lacks.
+    #[must_use]
+    pub fn has_left_writes_behind(&self, now_millis: u64) -> bool {
+        let is_recent = |millis: u64| millis.abs_diff(now_millis) < CHILD_REPORTED_MILLIS;
+        self.iter().any(|record| matches!(record, Record::Child { millis, .. } if is_recent(millis)))
+    }
+
     /// The nonces of the segments that have failed a verification.
     #[must_use]
     pub fn corrupt_segments(&self) -> Vec<u64> {
@@ -160,6 +177,7 @@ impl Records {
         let (mut claims, mut passed) = (0, 0);
         let is_expired = |record: &Record| match *record {
             Record::Probe { .. } => true,
+            Record::Child { .. } => false,
             Record::Passed { .. } => {
                 passed += 1;
                 KEPT < passed

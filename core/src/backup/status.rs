@@ -26,11 +26,19 @@ pub enum Problem {
     Damaged,
     VerificationFailed,
     ClockDisputed,
+    /// The cluster has recently left a timeline that has writes which it lacks.
+    Ahead,
 }
 
 impl Problem {
-    pub const ALL: [Self; 5] =
-        [Self::UploadsFail, Self::SnapshotsFail, Self::Damaged, Self::VerificationFailed, Self::ClockDisputed];
+    pub const ALL: [Self; 6] = [
+        Self::UploadsFail,
+        Self::SnapshotsFail,
+        Self::Damaged,
+        Self::VerificationFailed,
+        Self::ClockDisputed,
+        Self::Ahead,
+    ];
 
     /// The name of the gauge that is 1 while the problem lasts.
     #[must_use]
@@ -41,6 +49,7 @@ impl Problem {
             Self::Damaged => "etcd_backup_damaged",
             Self::VerificationFailed => "etcd_backup_verification_failed",
             Self::ClockDisputed => "etcd_backup_clock_disputed",
+            Self::Ahead => "etcd_backup_ahead",
         }
     }
 
@@ -52,6 +61,7 @@ impl Problem {
             Self::Damaged => "the backup is damaged, and has no new snapshot yet",
             Self::VerificationFailed => "the last verification of the backup failed",
             Self::ClockDisputed => "the clocks of the members and of the backup's storage disagree",
+            Self::Ahead => "the backup has writes that this cluster lacks",
         }
     }
 
@@ -61,6 +71,10 @@ impl Problem {
             Self::UploadsFail | Self::SnapshotsFail | Self::Damaged => "look for \"backup failed\" in the leader's log",
             Self::VerificationFailed => "run detcdutl backup verify again",
             Self::ClockDisputed => "synchronize them, or a restore by time may select the wrong state",
+            Self::Ahead => {
+                "the cluster was forced, rolled back or copied; to get those writes, restore its previous timeline, \
+                 which detcdutl backup list shows"
+            }
         }
     }
 }

@@ -299,3 +299,14 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn writes_that_were_left_in_a_parent_timeline_are_reported_for_a_day() {
+    let child = Record::Child { millis: 5_000, parent: 7 };
+    let name = child.name();
+    assert!(super::record::AFTER_PROBES < name.as_str() && name < Record::before_claims(0));
+    let records = Records::new([(Record::parse(&name).unwrap(), 0)].into());
+    let reported = [4_000, 86_404_999, 86_405_000].map(|now_millis| records.has_left_writes_behind(now_millis));
+    assert_eq!(reported, [true, true, false]);
+    assert!(records.expired(&Catalog::default(), 9).is_empty());
+}

@@ -1,15 +1,19 @@
-//! `survivors`: ranks the data directories of stopped members after quorum loss.
+//! `survivors`: ranks the data directories of stopped members, and their backup archive, after quorum loss.
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use detcd_backup::open::open_archive;
+use detcd_backup::uploader::load_timeline;
+use detcd_core::backup::standing::TimelineEnd;
 use detcd_core::membership::Membership;
 use detcd_core::membership::auto_cluster::recovery::Survivor;
 use detcd_core::raft::LogPosition;
 use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::boot::survivor::{self, Candidate};
+use detcd_io::boot::survivor_archive::ArchiveReport;
 use detcd_io::boot::volume;
 use detcd_io::codec::member;
 use detcd_io::disk::RealDisk;
@@ -36,6 +40,9 @@ pub(super) struct Survivors {
     /// A separate WAL directory. Give one for each data directory, in the same order.
     #[arg(long, value_name = "DIR")]
     wal_dir: Vec<PathBuf>,
+    /// The members' --backup-url. The archive is ranked with them, because it may have writes that they lack.
+    #[arg(long, value_name = "URL")]
+    backup_url: Option<String>,
 }
 
 impl Survivors {
@@ -52,10 +59,32 @@ impl Survivors {
             survivor: survivor.as_ref().ok_or("unusable"),
             record: String::new(),
         });
-        print_line(survivor::ranking(candidates.collect()).trim_end())?;
+        let ends = self.backup_url.as_deref().map(read_archive);
+        let archive = ends.as_ref().map(|ends| ArchiveReport {
+            timeline: timeline_of_best(&members),
+            ends: ends.as_ref().cloned().map_err(|failure| failure.message.clone()),
+        });
+        print_line(survivor::ranking_with_archive(candidates.collect(), archive.as_ref()).trim_end())?;
+        let backed_up = members.iter().find(|member| member.timeline.is_some());
+        if let (Some(StoppedMember { name, .. }), None) = (backed_up, &archive) {
+            eprint_line(format!(
+                "Warning: {name} has a continuous backup, which may have writes that all survivors lack. To rank it too, pass --backup-url"
+            ));
+        }
         replay_advice::advise(&members).iter().for_each(|advice| eprint_line(format!("Warning: {advice}")));
-        Ok(())
+        ends.transpose().map(drop)
     }
+}
+
+fn read_archive(url: &str) -> Outcome<Vec<TimelineEnd>> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|error| Exit::ERROR.with_message(error))?;
+    Ok(runtime.block_on(async { open_archive(url, &[], None)?.timeline_ends().await })?)
+}
+
+fn timeline_of_best(members: &[StoppedMember]) -> Option<u64> {
+    let survivors = members.iter().filter_map(|member| Some((member.survivor.as_ref()?.rank(), member.timeline)));
+    survivors.min_by(|(one, _), (other, _)| one.cmp(other))?.1
 }
 
 impl StoppedMember {
@@ -86,8 +115,9 @@ impl StoppedMember {
             Err(fault) => return Err(fault.into()),
         };
         let generation = block_on(volume::origin(&RealDisk::default(), &paths))?.generation;
+        let timeline = block_on(load_timeline(&RealDisk::default(), &paths)).map(|timeline| timeline.id);
         let wal_dir = paths.wal_dir;
-        Ok(Self { name, survivor, generation, wal, wal_dir, has_separate_wal, intact_store, is_etcd })
+        Ok(Self { name, survivor, generation, timeline, wal, wal_dir, has_separate_wal, intact_store, is_etcd })
     }
 }
 

@@ -136,9 +136,10 @@ fn encrypted_archive_needs_the_matching_key() {
     let backup = format!("backup-url: $PWD/a\nbackup-interval: 1s\nbackup-recipients: [$(grep -o 'age1.*' {KEY})]");
     member.run(&format!("echo \"{urls}\n{backup}\" >config"));
     member.start("--config-file config");
-    member.run("detcdctl put a plaintext");
+    member.run("detcdctl put plaintext-key plaintext-value");
     await_revision(&member, 2);
-    member.run("! grep -r plaintext a");
+    member.run("detcdctl backup snapshot");
+    member.run("! grep -r plaintext a && ! find a | grep plaintext");
     member.assert_fails("detcdutl backup verify $PWD/a", 1, "is encrypted");
     member.assert_fails("detcdutl backup verify $PWD/a --identity $GOLDEN/archive/other-key.txt", 1, "wrong key");
     member.run(&format!("sed 's/$/\r/' {KEY} | iconv -t UTF-16 >key; detcdutl backup verify $PWD/a --identity key"));

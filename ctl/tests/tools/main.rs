@@ -5,6 +5,7 @@
 
 mod audit;
 mod backup;
+mod backup_ahead;
 mod backup_faults;
 mod client;
 mod export;

@@ -9,6 +9,7 @@ use detcd_core::raft::{Configuration, LogPosition};
 use super::execute::{BootConfig, BootError, boot, lock_and_plan};
 use super::force_new_cluster::select_kept_changes;
 use super::inspect::MemberPaths;
+use super::survivor_archive::{self, ArchiveReport};
 use super::volume;
 use crate::disk::{Disk, exists};
 use crate::fault::Fault;
@@ -102,9 +103,18 @@ pub struct Candidate<'a> {
 
 /// A table with the best survivor first, and the verdict. Scripts read this text.
 #[must_use]
-pub fn ranking(mut candidates: Vec<Candidate<'_>>) -> String {
+pub fn ranking(candidates: Vec<Candidate<'_>>) -> String {
+    ranking_with_archive(candidates, None)
+}
+
+/// Like [`ranking`]. The archive's row precedes the first survivor that may lack some of its entries.
+#[must_use]
+pub fn ranking_with_archive(mut candidates: Vec<Candidate<'_>>, archive: Option<&ArchiveReport>) -> String {
     candidates.sort_by_key(|candidate| candidate.survivor.map(Survivor::rank));
-    let width = candidates.iter().map(|candidate| candidate.name.len()).fold("NAME".len(), usize::max);
+    let archive_end = archive.and_then(ArchiveReport::own_end);
+    let names = candidates.iter().map(|candidate| candidate.name);
+    let names = names.chain(archive_end.map(|_| survivor_archive::ROW_NAME));
+    let width = names.map(str::len).fold("NAME".len(), usize::max);
     let record = if candidates.iter().all(|candidate| candidate.record.is_empty()) { "" } else { "  RECORD" };
     let mut lines =
         vec![format!("{:width$}  STATE    {:16}  GENERATION   TERM       INDEX{record}", "NAME", "CLUSTER")];
@@ -116,10 +126,22 @@ pub fn ranking(mut candidates: Vec<Candidate<'_>>) -> String {
             });
         lines.push(format!("{name:width$}  {}", columns.trim_end()));
     }
-    format!("{}\n\n{}\n", lines.join("\n"), verdict(&candidates))
+    if let Some(end) = archive_end {
+        let has_all = |candidate: &&Candidate<'_>| {
+            candidate.survivor.is_ok_and(|it| end.is_covered_by(LogPosition::new(it.index, it.term)))
+        };
+        let rows_above = 1 + candidates.iter().take_while(has_all).count();
+        let name = survivor_archive::ROW_NAME;
+        let LogPosition { term, index } = end.position;
+        lines.insert(
+            rows_above,
+            format!("{name:width$}  archive  {:16}  {:>10}  {:5}  {:10}", "-", "-", term.0, index.0),
+        );
+    }
+    format!("{}\n\n{}\n", lines.join("\n"), verdict(&candidates, archive))
 }
 
-fn verdict(ranked: &[Candidate<'_>]) -> String {
+fn verdict(ranked: &[Candidate<'_>], archive: Option<&ArchiveReport>) -> String {
     let survivors: Vec<_> = ranked.iter().filter_map(|candidate| candidate.survivor.ok()).collect();
     let Some(best) = survivors.first() else { return "There is no survivor. Restore a backup.".to_owned() };
     if survivors.iter().any(|other| other.cluster != best.cluster) {
@@ -127,6 +149,9 @@ fn verdict(ranked: &[Candidate<'_>]) -> String {
     }
     let last = best.index;
     let loss = match best.loss(&survivors) {
+        _ if archive.is_some_and(|archive| archive.is_ahead_of(best)) => {
+            format!("loses any writes after entry {last}: the backup has later entries")
+        }
         Loss::Nothing => "loses no acknowledged write".to_owned(),
         Loss::NothingUnlessForced => "loses acknowledged writes only if a missing member was forced before".to_owned(),
         Loss::OfVoters(missing) => format!(
@@ -135,5 +160,7 @@ fn verdict(ranked: &[Candidate<'_>]) -> String {
         ),
         Loss::Unknown => format!("loses any writes after entry {last}: missing or damaged members may have some"),
     };
-    format!("Best survivor: {}\nForcing it {loss}.", ranked[0].name)
+    let name = ranked[0].name;
+    let backup = archive.map(|archive| format!("\n{}", archive.verdict(name, best))).unwrap_or_default();
+    format!("Best survivor: {name}\nForcing it {loss}.{backup}")
 }

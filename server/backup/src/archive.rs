@@ -8,6 +8,7 @@ use detcd_core::backup::catalog::{Catalog, Part};
 use detcd_core::backup::ownership::Claim;
 use detcd_core::backup::record::{self, Format, Record, Records};
 use detcd_core::backup::segment::{Segment, SegmentKind};
+use detcd_core::backup::standing::TimelineEnd;
 use futures_util::future::BoxFuture;
 
 use crate::error::BackupError;
@@ -104,6 +105,18 @@ impl Archive {
             (timeline, catalog)
         };
         Ok(timelines.into_iter().map(to_catalog).collect())
+    }
+
+    /// The latest restore point of each timeline that has one. It reads no segment, so it needs no decryption key.
+    pub async fn timeline_ends(&self) -> Result<Vec<TimelineEnd>, BackupError> {
+        let mut ends = Vec::new();
+        for (timeline, mut catalog) in self.timelines().await? {
+            let records = self.records(timeline).await?;
+            catalog.mark_corrupt(&records.corrupt_segments());
+            let claims = records.claims().chain(self.legacy_claim(timeline).await?);
+            ends.extend(TimelineEnd::of(timeline, &catalog, claims));
+        }
+        Ok(ends)
     }
 
     /// Adds the segments of one kind, from a Raft index on, to `catalog`.

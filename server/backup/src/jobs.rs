@@ -42,10 +42,14 @@ pub(crate) enum Completion {
         listing: Listing,
         verified_millis: u64,
         has_failed_verification: bool,
+        has_left_writes_behind: bool,
     },
-    /// The timeline holds another history, which can be restored up to this segment.
+    /// The timeline holds another history, or another cluster has claimed it.
     Diverged {
+        /// The segment up to which it can be restored.
         last: Option<Segment>,
+        /// Its newest segment, if that has entries which this member lacks.
+        lacking: Option<Segment>,
     },
     Uploaded(Segment, Vec<u64>),
     Expired,
@@ -108,7 +112,7 @@ impl<B: Backend, D: Disk> Jobs<'_, B, D> {
         let stopped = async { Ok((self.store.applied().index.0, self.store.current())) };
         let catalog = match self.list(stopped, nonce).await? {
             Completion::Listed { listing, .. } => listing.catalog,
-            Completion::Diverged { last: Some(last) } if self.store.applied().index.0 <= last.index => {
+            Completion::Diverged { last: Some(last), .. } if self.store.applied().index.0 <= last.index => {
                 return self.compare(&last).await;
             }
             _ => return Err(BackupError::ClaimLost),
@@ -185,14 +189,17 @@ impl<B: Backend, D: Disk> Jobs<'_, B, D> {
         let legacy = self.archive.legacy_claim(timeline).await?;
         self.check_encryption(&catalog).await?;
         let newest = catalog.finished().next_back();
-        if !self.local_history(position.await?, newest).await?.continues(records.claims().chain(legacy), newest) {
-            return Ok(Completion::Diverged { last: catalog.plan(Target::Latest).ok().map(|plan| *plan.last_whole()) });
+        let history = self.local_history(position.await?, newest).await?;
+        if !history.continues(records.claims().chain(legacy), newest) {
+            let last = catalog.plan(Target::Latest).ok().map(|plan| *plan.last_whole());
+            return Ok(Completion::Diverged { last, lacking: newest.filter(|newest| history.lacks(newest)).copied() });
         }
         let format = self.fence.acquire(&records, legacy, self.survey).await?;
         if lock(&self.progress).needs_probe || lock(&self.survey.storage_clock).is_none() {
             self.fence.add_timed(Record::Probe { nonce }, self.survey).await?;
         }
         let verified_millis = self.archive.verified_millis(timeline, &records).await.unwrap_or(0);
+        let has_left_writes_behind = records.has_left_writes_behind(self.survey.time().millis);
         let (mut progress, mut storage_clock) = (lock(&self.progress), lock(&self.survey.storage_clock));
         if progress.format.replace(format) != Some(format) && !self.driver.is_closed() {
             tracing::info!(format = format as u8, "selected the backup format that all members support");
@@ -207,7 +214,7 @@ impl<B: Backend, D: Disk> Jobs<'_, B, D> {
         let storage_millis = storage_clock.map(|clock| clock.at(self.survey.now())[0]);
         let listing = Listing { catalog, storage_millis, failed_millis: records.new_damage_millis() };
         let has_failed_verification = records.failed_millis(storage_millis.unwrap_or(u64::MAX)).is_some();
-        Ok(Completion::Listed { listing, verified_millis, has_failed_verification })
+        Ok(Completion::Listed { listing, verified_millis, has_failed_verification, has_left_writes_behind })
     }
 
     /// A member without recipients must not expose what the others encrypt.

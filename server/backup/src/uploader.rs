@@ -6,7 +6,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use detcd_core::backup::ownership::{Claim, claim_at_stop};
+use detcd_core::backup::record::Record;
 use detcd_core::backup::schedule::{Action, BackupPolicy, Sample, Scheduler};
+use detcd_core::backup::segment::Segment;
 use detcd_core::backup::status::{BackupStatus, PeerReport, Problem, Problems, SharedStatus, Timeline};
 use detcd_core::backup::times::RevisionTime;
 use detcd_core::command::AlarmKind;
@@ -45,6 +47,22 @@ const SHUTDOWN_RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(200), Durati
 /// Longer than a shutdown takes after the leadership transfer.
 const RECENT_LEADERSHIP: Duration = Duration::from_secs(30);
 
+fn timeline_path(paths: &MemberPaths) -> PathBuf {
+    paths.member().join("backup-timeline")
+}
+
+/// The timeline that a data directory names, if its file is readable.
+pub async fn load_timeline(disk: &impl Disk, paths: &MemberPaths) -> Option<Timeline> {
+    let file = disk.open(&timeline_path(paths), Access::Read).await.ok()?;
+    let mut record = [0; 64];
+    let length = file.read_at(&mut record, 0).await.ok()?;
+    decode_pair(&record[..length]).map(|(id, salt)| Timeline { id, salt })
+}
+
+fn draw_timeline(rng: &mut Entropy) -> Timeline {
+    Timeline { id: rng.draw(0, u64::MAX), salt: rng.draw(0, u64::MAX) }
+}
+
 pub struct Uploader<B, D> {
     pub archive: Archive,
     pub policy: BackupPolicy,
@@ -67,7 +85,8 @@ impl<B: Backend, D: Disk> Uploader<B, D> {
             ..Default::default()
         }));
         async move {
-            let timeline = self.load_timeline().await;
+            // Without a readable file, the member adopts its peers' timeline or starts one. Both are safe.
+            let timeline = load_timeline(&self.disk, &self.paths).await;
             self.update(|status| status.timeline = timeline);
             let nonce = rng.draw(0, u64::MAX);
             let (mut led_at, mut followed) = (None, None);
@@ -189,10 +208,16 @@ impl<B: Backend, D: Disk> Uploader<B, D> {
                 () = sleep(POLL_INTERVAL) => continue,
             };
             match result {
-                Ok(Completion::Listed { listing, verified_millis, has_failed_verification }) => {
+                Ok(Completion::Listed {
+                    listing,
+                    verified_millis,
+                    has_failed_verification,
+                    has_left_writes_behind,
+                }) => {
                     self.update(|status| {
                         status.verified_millis = verified_millis;
                         status.problems.set(Problem::VerificationFailed, has_failed_verification);
+                        status.problems.set(Problem::Ahead, has_left_writes_behind);
                     });
                     if scheduler.on_listed(self.sample(started), listing) {
                         self.update(|status| status.damage_found += 1);
@@ -208,11 +233,10 @@ impl<B: Backend, D: Disk> Uploader<B, D> {
                     scheduler.on_uploaded(segment, &sizes);
                 }
                 Ok(Completion::Expired) => scheduler.on_expired(),
-                Ok(Completion::Diverged { .. }) => {
-                    let hint = "this is expected if the data directory was copied or rolled back";
-                    tracing::warn!(hint, "the backup timeline has another history; leaving it unchanged");
-                    self.start_timeline(rng).await;
-                    return;
+                Ok(Completion::Diverged { lacking, .. }) => {
+                    let Err(error) = self.leave_timeline(jobs.timeline.id, lacking, rng).await else { return };
+                    self.on_failed(action, &error);
+                    scheduler.on_failed(started.elapsed(), action);
                 }
                 Err(error) => {
                     self.on_failed(action, &error);
@@ -220,6 +244,37 @@ impl<B: Backend, D: Disk> Uploader<B, D> {
                 }
             }
         }
+    }
+
+    /// Starts a new timeline, and leaves `parent` unchanged. `lacking` is the parent's newest segment, if that has
+    /// entries which this cluster lacks.
+    async fn leave_timeline(
+        &self,
+        parent: u64,
+        lacking: Option<Segment>,
+        rng: &mut Entropy,
+    ) -> Result<(), BackupError> {
+        let child = draw_timeline(rng);
+        let timeline = format!("{parent:016x}");
+        if let Some(newest) = lacking {
+            let hint = format!(
+                "the cluster was forced, rolled back or copied; to get those writes, run detcdutl backup restore URL --timeline {timeline}"
+            );
+            tracing::error!(
+                timeline,
+                backup_revision = newest.revision,
+                revision = self.store.current(),
+                hint,
+                "the backup has writes that this cluster lacks; leaving its timeline unchanged"
+            );
+            // Written first, so that the alert outlasts this process and its leadership.
+            self.archive.add_record(child.id, Record::Child { millis: self.survey.time().millis, parent }).await?;
+        } else {
+            let hint = "the data directory was copied or rolled back; give each cluster its own --backup-url";
+            tracing::warn!(timeline, hint, "another leader has claimed the backup timeline; leaving it unchanged");
+        }
+        self.start_timeline(child).await;
+        Ok(())
     }
 
     /// Whether the leader that committed this member's last entry, or a later one, still runs.
@@ -279,7 +334,7 @@ impl<B: Backend, D: Disk> Uploader<B, D> {
     async fn jobs(&self, claim: Claim, rng: &mut Entropy) -> Jobs<'_, B, D> {
         let timeline = match self.timeline() {
             Some(timeline) => timeline,
-            None => self.start_timeline(rng).await,
+            None => self.start_timeline(draw_timeline(rng)).await,
         };
         let Self { archive, store, driver, disk, paths, survey, .. } = self;
         let Self { part_bytes, policy, .. } = *self;
@@ -350,29 +405,16 @@ impl<B: Backend, D: Disk> Uploader<B, D> {
         self.status.borrow().as_ref().and_then(|status| status.timeline)
     }
 
-    async fn start_timeline(&self, rng: &mut Entropy) -> Timeline {
-        let timeline = Timeline { id: rng.draw(0, u64::MAX), salt: rng.draw(0, u64::MAX) };
+    async fn start_timeline(&self, timeline: Timeline) -> Timeline {
         tracing::info!(timeline = format!("{:016x}", timeline.id), "starting a new backup timeline");
         let empty = SharedStatus { timeline, revision: 0, success_millis: 0, snapshot_millis: 0, verified_millis: 0 };
         self.set_shared(empty, Problems::default()).await;
         timeline
     }
 
-    fn timeline_path(&self) -> PathBuf {
-        self.paths.member().join("backup-timeline")
-    }
-
-    /// Without a readable file, the member adopts its peers' timeline or starts one. Both are safe.
-    async fn load_timeline(&self) -> Option<Timeline> {
-        let file = self.disk.open(&self.timeline_path(), Access::Read).await.ok()?;
-        let mut record = [0; 64];
-        let length = file.read_at(&mut record, 0).await.ok()?;
-        decode_pair(&record[..length]).map(|(id, salt)| Timeline { id, salt })
-    }
-
     async fn save_timeline(&self, timeline: Timeline) {
         let save = async {
-            let file = self.disk.open(&self.timeline_path(), Access::WriteOrCreate).await?;
+            let file = self.disk.open(&timeline_path(&self.paths), Access::WriteOrCreate).await?;
             file.set_size(0).await?;
             file.write_all_at(&encode_pair(timeline.id, timeline.salt), 0).await?;
             file.sync_data().await?;

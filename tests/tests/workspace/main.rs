@@ -6,4 +6,5 @@ mod cluster_script;
 mod raft_gate;
 mod raft_reference;
 mod raft_script;
+mod recover_script;
 mod simulation;

@@ -59,7 +59,7 @@ impl Ports {
         let starting = Starting::default();
         let backup_url = config.data.backup.as_ref().map(|backup| backup.url.clone());
         let data_dir = config.data.paths.data_dir.clone();
-        let agent = Agent::new(config, RealEnvironment { dialer: dialer.clone(), backup_url, data_dir }, entropy()?);
+        let agent = Agent::new(config, RealEnvironment::new(dialer.clone(), backup_url, data_dir), entropy()?);
         let peers = listeners::serve_peers(peers, &auto_cluster::with_route(starting.router(), agent.clone()), &closed);
         Ok(Self { clients, monitors: metrics, peers, starting, closing_peers, places: slots, dialer, agent })
     }

@@ -13,6 +13,7 @@ use axum::http::{Request, Response, StatusCode};
 use axum::routing::post;
 use bytes::Bytes;
 use detcd_backup::open::open_archive;
+use detcd_io::boot::survivor_archive::ArchiveReport;
 use detcd_io::boot::url::Url;
 use detcd_io::store::lmdb::Lmdb;
 use detcd_services::auto_cluster::{Agent, Environment, IoFuture, NoReport};
@@ -20,6 +21,7 @@ use detcd_services::config::auto_cluster::Slot;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
+use super::archive_reader::ArchiveReader;
 use super::client::{Connection, full_body, read_body};
 use super::routes::empty;
 use super::timeouts;
@@ -32,9 +34,16 @@ const REQUEST_BYTES_MAX: usize = 1024;
 const FILE_BYTES_MAX: u64 = 1024;
 
 pub(crate) struct RealEnvironment {
-    pub(crate) dialer: Dialer,
-    pub(crate) backup_url: Option<String>,
-    pub(crate) data_dir: PathBuf,
+    dialer: Dialer,
+    backup_url: Option<String>,
+    data_dir: PathBuf,
+    archive_reader: ArchiveReader,
+}
+
+impl RealEnvironment {
+    pub(crate) fn new(dialer: Dialer, backup_url: Option<String>, data_dir: PathBuf) -> Self {
+        Self { dialer, backup_url, data_dir, archive_reader: ArchiveReader::default() }
+    }
 }
 
 impl Environment for RealEnvironment {
@@ -74,6 +83,10 @@ impl Environment for RealEnvironment {
             let message = format!("{}: {}", output.status, String::from_utf8_lossy(output.stderr.trim_ascii()));
             if output.status.success() { Ok(()) } else { Err(io::Error::other(message)) }
         })
+    }
+
+    fn archive_report(&self) -> Option<ArchiveReport> {
+        Some(self.archive_reader.report(self.backup_url.as_ref()?, &self.data_dir))
     }
 
     fn has_backup(&self) -> IoFuture<bool> {

@@ -70,6 +70,7 @@ var faults = []fault{
 	},
 	{name: "backup-unwritable", clusters: singleDetcd, inject: backUpTo("/dev/null/archive"), detcdAlerts: []string{"DetcdBackupLags", "DetcdBackupSnapshotOld"}},
 	{name: "backup-damaged", clusters: singleDetcd, inject: emptyBackupSnapshot, detcdAlerts: []string{"DetcdBackupDamaged"}},
+	{name: "backup-ahead", clusters: singleDetcd, inject: rollBackBehindBackup, detcdAlerts: []string{"DetcdBackupAhead"}},
 	{name: "backup-unverified", clusters: singleDetcd, inject: backUpTo(""), detcdAlerts: []string{"DetcdBackupUnverified"}},
 	{name: "crashes", clusters: []string{"d", "e"}, inject: crashLoop, detcdAlerts: []string{"DetcdRestartsOften"}},
 	{name: "start-without-log", clusters: singleDetcd, inject: failStart(hideWAL), detcdAlerts: []string{"DetcdStartsFailed"}},

@@ -10,6 +10,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"time"
 
@@ -126,6 +127,43 @@ func emptyBackupSnapshot(ctx context.Context, s *testEnv) error {
 		s.target.Kill()
 		return errors.Join(os.Truncate(parts[0], 0), s.target.Restart())
 	})
+}
+
+// rollBackBehindBackup starts a backup, and then reverts the target's data directory to an earlier copy.
+func rollBackBehindBackup(ctx context.Context, s *testEnv) error {
+	dir := s.target.DataDir()
+	awaitUpload := func(revision int64) error {
+		return ensemble.Until(ctx, "an upload", func(context.Context) error {
+			parts, _ := filepath.Glob(dir + "-archive/*/*/*.1of1")
+			for _, part := range parts {
+				// The fourth field of a segment's name is its revision.
+				if stored, _ := strconv.ParseInt(strings.Split(filepath.Base(part), "-")[3], 10, 64); stored >= revision {
+					return nil
+				}
+			}
+			return fmt.Errorf("the archive lacks revision %d", revision)
+		})
+	}
+	if err := errors.Join(backUpTo("")(ctx, s), awaitUpload(1)); err != nil {
+		return err
+	}
+	s.target.Kill()
+	if err := errors.Join(os.CopyFS(dir+"-earlier", os.DirFS(dir)), s.target.Restart()); err != nil {
+		return err
+	}
+	var revision int64
+	err := ensemble.Until(ctx, "a write", func(ctx context.Context) error {
+		response, err := s.target.Client.Put(ctx, "only-in-the-backup", "")
+		if err == nil {
+			revision = response.Header.Revision
+		}
+		return err
+	})
+	if err := errors.Join(err, awaitUpload(revision)); err != nil {
+		return err
+	}
+	s.target.Kill()
+	return errors.Join(os.RemoveAll(dir), os.Rename(dir+"-earlier", dir), s.target.Restart())
 }
 
 // fillMemory adds long keys, which the key index holds in memory, until the target refuses them.

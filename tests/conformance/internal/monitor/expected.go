@@ -22,6 +22,7 @@ var DetcdOnly = []string{
 	"etcd_server_memory_refusals_total",
 	"etcd_disk_unsafe_no_fsync",
 	"etcd_disk_full",
+	"etcd_server_policy_disabled",
 	"etcd_server_requests_diverted_total",
 	"etcd_server_sick_leader_handovers_total",
 	"etcd_server_follower_lag_entries",
