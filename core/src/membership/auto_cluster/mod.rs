@@ -134,6 +134,12 @@ impl Survey {
         self.reports().filter_map(Report::view)
     }
 
+    /// The largest desired size that any member reports.
+    #[must_use]
+    pub fn largest_size(&self) -> usize {
+        self.reports().map(|report| report.size).max().unwrap_or(0)
+    }
+
     /// Whether a cluster exists or has existed.
     ///
     /// An unused member may be all of a failed bootstrap. If its volume is lost, a record of it would block all members

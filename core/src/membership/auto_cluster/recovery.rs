@@ -6,6 +6,9 @@
 //!
 //! A ticket lives only in the memory of one fenced process. So it names one state of one log, and a restart, a restored
 //! volume or a record that is applied again cannot repeat the forcing.
+//!
+//! A host that was down during a recovery still has its old record, so its own file does not fence it. If that host was
+//! forced earlier, it needs no quorum and would serve as a second cluster. [`Rivals`] decides when it must stop.
 
 use alloc::vec::Vec;
 use core::cmp::Reverse;
@@ -13,6 +16,7 @@ use core::fmt;
 
 use super::{Report, State, Survey};
 use crate::ids::{Index, MemberId, Term};
+use crate::membership::BOOTSTRAP_TERM;
 use crate::membership::reconfig::quorum;
 use crate::mutants::mutated;
 
@@ -58,6 +62,35 @@ impl fmt::Display for Record {
     }
 }
 
+/// The hosts that report a recovery which supersedes the local member's data.
+///
+/// One host proves little: its file may be a typo, or a leftover of an attempt that the operator has given up. So only
+/// a majority stops the member, and only for as long as that majority does not report otherwise.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Rivals {
+    /// Each host's slot and record.
+    pub records: Vec<(usize, Record)>,
+    /// The number of hosts that count. It is the largest desired size, because the local one may be outdated too.
+    pub hosts: usize,
+}
+
+impl Rivals {
+    /// `origin` is the recovery that the local member's data descends from. `survey` includes that member's report.
+    #[must_use]
+    pub fn find(origin: Record, survey: &Survey) -> Self {
+        let hosts = survey.largest_size();
+        // A running member's file does not fence it, so its origin is at least as recent.
+        let record_of = |report: &Report| (report.slot, report.view().map_or(report.fence, |view| view.origin));
+        let records = survey.reports().filter(|report| report.slot < hosts).map(record_of);
+        Self { records: records.filter(|(_, record)| record.supersedes(origin)).collect(), hosts }
+    }
+
+    #[must_use]
+    pub fn are_majority(&self) -> bool {
+        quorum(self.hosts) <= self.records.len()
+    }
+}
+
 /// Data from which a new cluster can be forced.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Survivor {
@@ -97,9 +130,11 @@ impl Survivor {
     /// This must be the best of `all`.
     #[must_use]
     pub fn loss(&self, all: &[&Self]) -> Loss {
-        let is_intact = |id: &MemberId| {
-            all.iter().any(|other| other.id == *id && other.generation == self.generation && !other.is_damaged)
-        };
+        // A member whose data directory was deleted can bootstrap again. Its new log says nothing about its writes.
+        let may_be_wiped = |other: &Self| other.term == BOOTSTRAP_TERM && BOOTSTRAP_TERM < self.term;
+        let is_witness =
+            |other: &Self| other.generation == self.generation && !other.is_damaged && !may_be_wiped(other);
+        let is_intact = |id: &MemberId| all.iter().any(|other| other.id == *id && is_witness(other));
         match self.voters.iter().filter(|id| !is_intact(id)).count() {
             _ if self.voters.is_empty() || self.is_damaged => Loss::Unknown,
             0 => Loss::Nothing,
@@ -169,6 +204,13 @@ mod tests {
     }
 
     #[test]
+    fn member_with_only_bootstrap_entries_vouches_for_no_write() {
+        let (best, lagging, wiped) = (survivor(1, 2, 9), survivor(2, 2, 4), survivor(2, 1, 3));
+        assert_eq!(best.loss(&[&best, &lagging]), Loss::NothingUnlessForced);
+        assert_eq!(best.loss(&[&best, &wiped]), Loss::OfVoters(2));
+    }
+
+    #[test]
     fn survivor_is_forced_only_if_no_intact_one_outranks_it() {
         let report = |slot, survivor| Report {
             slot,
@@ -192,10 +234,31 @@ mod tests {
     }
 
     #[test]
+    fn only_a_majority_with_a_later_or_rival_record_supersedes_a_member() {
+        let origin = Record::parse("5 0a").unwrap();
+        for (files, size, expected) in [
+            (["6 0b", "6 0b"], 3, true),
+            (["5 0b", "7"], 3, true),
+            (["6 0b", "5 0a"], 3, false),
+            (["5", "5"], 3, false),
+            (["4 0b", "4 0b"], 3, false),
+            (["6 0b", "6 0b"], 4, false),
+        ] {
+            let report = |slot, size, fence| Report { slot, id: MemberId(1), size, fence, state: State::Retired };
+            let mut survey = Survey::default();
+            survey.record(0, report(0, 2, origin));
+            for (slot, file) in (1..).zip(files) {
+                survey.record(slot, report(slot, size, Record::parse(file).unwrap()));
+            }
+            assert_eq!(Rivals::find(origin, &survey).are_majority(), expected, "{files:?} of {size}");
+        }
+    }
+
+    #[test]
     fn nothing_is_lost_only_if_intact_voters_meet_every_quorum() {
         let best = survivor(1, 3, 10);
-        assert_eq!(best.loss(&[&best, &survivor(2, 1, 1)]), Loss::NothingUnlessForced);
-        assert_eq!(best.loss(&[&best, &best, &survivor(4, 1, 1)]), Loss::OfVoters(2));
-        assert_eq!(best.loss(&[&best, &Survivor { is_damaged: true, ..survivor(2, 1, 1) }]), Loss::OfVoters(2));
+        assert_eq!(best.loss(&[&best, &survivor(2, 2, 1)]), Loss::NothingUnlessForced);
+        assert_eq!(best.loss(&[&best, &best, &survivor(4, 2, 1)]), Loss::OfVoters(2));
+        assert_eq!(best.loss(&[&best, &Survivor { is_damaged: true, ..survivor(2, 2, 1) }]), Loss::OfVoters(2));
     }
 }

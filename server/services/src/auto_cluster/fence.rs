@@ -33,8 +33,17 @@ impl<B: Backend> Agent<B> {
         self.lock().ranking.clone()
     }
 
-    /// Returns when a recovery fences a member that was admitted. An invalid file stops no member.
+    /// Returns when a recovery fences a member that was admitted.
     pub async fn fenced(&self) {
+        tokio::select! {
+            biased;
+            () = self.fenced_by_file() => {}
+            () = self.superseded() => {}
+        }
+    }
+
+    /// An invalid file stops no member.
+    async fn fenced_by_file(&self) {
         if self.config.recovery_file.is_none() {
             return std::future::pending().await;
         }
@@ -88,11 +97,16 @@ impl<B: Backend> Agent<B> {
     ) -> Result<bool, BootError> {
         let origin = volume::origin(disk, &config.paths).await?;
         self.lock().origin = origin;
-        if !self.wait_for_record().await.fences(origin) {
+        let is_fenced = self.wait_for_record().await.fences(origin);
+        let superseding = if is_fenced { None } else { self.find_superseding_majority(origin).await };
+        if !is_fenced && superseding.is_none() {
             return Ok(true);
         }
         let survivor = survivor::inspect(disk, config, open).await?;
         let lock = lock_and_plan(disk, config).await?;
+        if let Some(survey) = superseding {
+            self.wait_while_superseded(origin, survivor.as_ref(), survey).await;
+        }
         let release = self.wait_for_release(origin, survivor).await;
         self.lock().phase = Phase::Starting;
         self.lock().ranking = None;
@@ -181,7 +195,8 @@ impl<B: Backend> Agent<B> {
             };
             Some(Candidate { name: &self.config.slots[slot].name, survivor, record })
         };
-        let table = survivor::ranking((0..self.config.slots.len()).filter_map(candidate).collect());
+        let candidates = (0..self.config.slots.len()).filter_map(candidate).collect();
+        let table = survivor::ranking_with_archive(candidates, self.environment.archive_report().as_ref());
         let warnings = survey.reports().filter_map(|report| self.warning(record, report)).collect::<String>();
         table
             + &warnings

@@ -6,12 +6,14 @@
 //! - `wire`: signed requests and reports
 //! - `admission`: a member without data
 //! - `fence`: a member with data from before a recovery
+//! - `superseded`: a member whose own recovery file has missed a recovery
 //! - `leader`: a running member
 
 mod admission;
 mod fence;
 mod leader;
 mod readiness;
+mod superseded;
 mod wire;
 
 #[cfg(any(test, fuzzing))]
@@ -30,6 +32,7 @@ use detcd_core::membership::Member;
 use detcd_core::membership::auto_cluster::recovery::Record;
 use detcd_core::membership::auto_cluster::{ClusterView, Report, SlotMember, State, Survey};
 use detcd_io::boot::identity::cluster_id;
+use detcd_io::boot::survivor_archive::ArchiveReport;
 use detcd_io::boot::url::Url;
 use detcd_io::entropy::Entropy;
 use detcd_io::store::backend::Backend;
@@ -58,6 +61,11 @@ pub trait Environment: Send + Sync + 'static {
 
     /// Whether the archive holds a backup. False if none is configured.
     fn has_backup(&self) -> IoFuture<bool>;
+
+    /// What is known of the archive so far, for the ranking of survivors. `None` if no archive is configured.
+    fn archive_report(&self) -> Option<ArchiveReport> {
+        None
+    }
 
     /// Makes `data_dir` that of the only member of a new cluster, atomically. `token` determines the cluster ID.
     fn restore(&self, _snapshot: &Path, _data_dir: &Path, _member: &Slot, _token: u64) -> IoFuture<()> {

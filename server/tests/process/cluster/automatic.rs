@@ -259,6 +259,30 @@ fn record_of(name: &str, ranking: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fenced_member_ranks_the_backup_archive_with_the_survivors() {
+    let mut cluster = prepare(3, 3);
+    let archive = tempfile::tempdir().unwrap();
+    let url = format!("--backup-url={}", archive.path().display());
+    for node in &mut cluster.nodes {
+        node.test_dir.add_args(&[&url, "--backup-interval=100ms"]);
+        node.spawn();
+    }
+    wait_for_size(&mut cluster, 3).await;
+    cluster.nodes[0].test_dir.wait_for_metric("\netcd_backup_revision 1\n").await;
+    cluster.nodes[0].signal(Signal::SIGTERM);
+    cluster.nodes[0].wait_for_exit();
+    let revision = cluster.nodes[1].put("new", "value").await;
+    cluster.nodes[1].test_dir.wait_for_metric(&format!("\netcd_backup_revision {revision}\n")).await;
+    cluster.nodes[1..].iter_mut().for_each(Node::kill);
+    write(&cluster, "recovery", "1");
+    cluster.nodes[0].spawn();
+    cluster.nodes[0].test_dir.wait_for_log("fenced by recovery 1").await;
+    wait_for_ranking(&cluster.nodes[0], &["RECORD\n(backup)", "Best survivor: m0", "\nBackup: ahead."]).await;
+    cluster.nodes[1].spawn();
+    wait_for_ranking(&cluster.nodes[0], &["Best survivor: m1", "\nBackup: not ahead."]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recovery_forces_only_the_best_survivor_once_and_fences_a_returning_quorum() {
     let mut cluster = prepare(5, 5);
     cluster.nodes.iter_mut().for_each(Node::spawn);
@@ -392,4 +416,51 @@ async fn first_member_checks_its_archive_despite_an_invalid_ca_bundle() {
     let variables = "export AWS_CA_BUNDLE=absent AWS_ACCESS_KEY_ID=a AWS_SECRET_ACCESS_KEY=b";
     let _member = Member::run(test_dir.command_after_shell(variables));
     assert!(tokio::time::timeout(TIMEOUT, storage.accept()).await.is_ok(), "{}", test_dir.log());
+}
+
+/// Forces the running member in `slot` under this number, through `file`. Returns the record.
+async fn force(cluster: &mut Cluster, slot: usize, file: &str, number: u64) -> String {
+    cluster.nodes[slot].test_dir.wait_for_log(&format!("fenced by recovery {number}")).await;
+    let record = record_of(&format!("m{slot}"), &wait_for_ranking(&cluster.nodes[slot], &["RECORD"]).await);
+    write(cluster, file, &record);
+    cluster.nodes[slot].wait_until_serving().await;
+    record
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forced_host_with_an_old_recovery_file_stops_when_a_majority_has_a_later_one() {
+    let mut cluster = prepare(3, 3);
+    let own_file = format!("--auto-cluster-recovery-file={}/recovery-m0", cluster.directory.path().display());
+    cluster.nodes[0].test_dir.add_args(&[&own_file]);
+    cluster.nodes.iter_mut().for_each(Node::spawn);
+    wait_for_size(&mut cluster, 3).await;
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    write(&cluster, "recovery-m0", "1");
+    cluster.nodes[0].spawn();
+    force(&mut cluster, 0, "recovery-m0", 1).await;
+    cluster.nodes[0].kill();
+    write(&cluster, "recovery", "2");
+    cluster.nodes[1].spawn();
+    let record = force(&mut cluster, 1, "recovery", 2).await;
+
+    // One of three hosts is not a majority.
+    cluster.nodes[0].start().await;
+    cluster.nodes[0].test_dir.wait_for_log(&format!("m1 has recovery {record}")).await;
+    cluster.nodes[0].put("key", "value").await;
+
+    cluster.nodes[2].spawn();
+    let stale = &mut cluster.nodes[0];
+    stale.test_dir.wait_for_log("superseded by another recovery").await;
+    stale.kill();
+    fs::remove_file(stale.test_dir.directory.join("log")).unwrap();
+    stale.spawn();
+    stale.test_dir.wait_for_log("superseded by another recovery").await;
+    assert!(!stale.test_dir.log().contains("became leader"), "{}", stale.test_dir.log());
+    assert!(stale.test_dir.get(stale.test_dir.client_port, "/readyz").starts_with("HTTP/1.1 503"));
+    let data_dir = stale.test_dir.data_dir();
+    assert!(data_dir.join("member/wal").exists() && !data_dir.join("member.removed").exists());
+
+    write(&cluster, "recovery-m0", &record);
+    wait_for_size(&mut cluster, 3).await;
+    assert!(data_dir.join("member.removed/wal").exists());
 }
