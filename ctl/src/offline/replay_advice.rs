@@ -18,6 +18,8 @@ pub(super) struct StoppedMember {
     pub(super) name: String,
     pub(super) survivor: Option<Survivor>,
     pub(super) generation: u64,
+    /// The timeline of its continuous backup.
+    pub(super) timeline: Option<u64>,
     /// `None` if the WAL is corrupt or missing.
     pub(super) wal: Option<WalSpan>,
     pub(super) wal_dir: PathBuf,
@@ -40,11 +42,12 @@ impl StoppedMember {
         Some((self.generation, ranked.or_else(|| Some(self.wal?.last))?))
     }
 
-    /// The flags with which a restore replays this member's WAL.
+    /// The flags with which a restore replays this member's WAL. The member has no intact store to confirm the replay,
+    /// so the advice must say what the operator vouches for.
     fn replay_flags(&self) -> String {
         let wal_dir =
             self.has_separate_wal.then(|| format!(" --from-wal-dir {}", quote(&self.wal_dir.to_string_lossy())));
-        format!("--from-data-dir {}{}", quote(&self.name), wal_dir.unwrap_or_default())
+        format!("--from-data-dir {}{} --accept-unconfirmed-history", quote(&self.name), wal_dir.unwrap_or_default())
     }
 }
 
@@ -69,8 +72,8 @@ impl<'a> Replay<'a> {
         let (base, flags) = (quote(&self.base.name), self.donor.replay_flags());
         let accept = if self.is_complete { "" } else { " --accept-data-loss" };
         format!(
-            "the WAL of {} has entries that no intact member has. To keep them, use detcdutl snapshot restore {base} {flags}{accept}",
-            self.donor.name
+            "the WAL of {} has entries that no intact member has. To keep them, replay it onto {}. Check that the cluster was not restored or bootstrapped between the two, and use detcdutl snapshot restore {base} {flags}{accept}",
+            self.donor.name, self.base.name
         )
     }
 }
@@ -119,7 +122,8 @@ fn describe_forks(members: &[StoppedMember]) -> impl Iterator<Item = String> {
 }
 
 fn advise_without_base(donor: &StoppedMember) -> String {
-    let restore = format!("restore a recent backup with {}", donor.replay_flags());
+    let restore =
+        format!("restore a backup from after the cluster's last restore or bootstrap with {}", donor.replay_flags());
     let action = match donor.survivor {
         _ if donor.can_rebuild() => "force it: its WAL can rebuild the store".to_owned(),
         Some(_) if !donor.is_etcd => format!("{restore}, or use detcdutl verify {} --salvage FILE", quote(&donor.name)),

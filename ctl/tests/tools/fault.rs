@@ -46,6 +46,22 @@ fn seed_determines_the_chaos_schedule() {
 }
 
 #[test]
+fn lease_list_works_without_a_quorum_but_warns() {
+    let shell = Member::stopped();
+    let (_process, prelude) = start(&shell);
+    shell.run(&format!("{prelude}detcdctl lease grant 600"));
+    let list = || shell.run(&format!("{prelude}detcdctl lease list 2>&1"));
+    eventually(|| list().starts_with("found 1 leases\n"));
+    shell.run(&format!("{prelude}detcdctl fault kill 1 && detcdctl fault kill 2"));
+    let output = list();
+    assert!(output.starts_with("Warning: the list of leases may be stale"), "{output}");
+    assert!(output.contains("\nfound 1 leases\n"), "{output}");
+    // This is as long as the member would wait for a leader, if it did not know the deadline.
+    let hurried = format!("{prelude}ETCDCTL_COMMAND_TIMEOUT=1s detcdctl lease list 2>&1 || true");
+    eventually(|| shell.run(&hurried).contains("\nfound 1 leases\n"));
+}
+
+#[test]
 fn production_member_has_no_control_api() {
     let member = Member::new();
     for port in ["unix://c:1", "unix://p:1"] {

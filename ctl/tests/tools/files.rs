@@ -119,11 +119,13 @@ fn survivor_with_a_truncated_store_is_listed_and_its_wal_can_be_replayed() {
     member.run("detcdctl put a 1");
     member.stop();
     let ranking = member.run("truncate -s 12288 d/member/lmdb/data.mdb; detcdutl survivors d old 2>&1");
-    for part in ["\nd     unusable", "Best survivor: old\n", "restore old --from-data-dir d\n"] {
+    for part in
+        ["\nd     unusable", "Best survivor: old\n", "restore old --from-data-dir d --accept-unconfirmed-history\n"]
+    {
         assert!(ranking.contains(part), "{ranking}");
     }
     member.assert_fails("detcdutl survivors typo old", 1, "is not a data directory");
-    member.run("detcdutl snapshot restore old --from-data-dir d --data-dir r");
+    member.run("detcdutl snapshot restore old --from-data-dir d --accept-unconfirmed-history --data-dir r");
     member.start("--data-dir r");
     assert_eq!(member.run("detcdctl get a"), "a\n1\n");
 }

@@ -8,6 +8,8 @@ use detcd_io::wal::{EMPTY_WRITE, Options, Wal};
 
 use crate::member::{Member, eventually};
 
+pub(crate) const UNCONFIRMED: &str = "--accept-unconfirmed-history";
+
 /// Starts a member with `flags`, puts `value` this many times, and stops the member.
 pub(crate) fn write(member: &mut Member, flags: &str, value: &str, count: usize) {
     member.start(flags);
@@ -80,7 +82,8 @@ fn restore_warns_only_if_it_has_not_seen_a_separate_wal() {
     let mut member = survivors();
     member.run("mv v3/member/wal w");
     assert!(restore(&mut member, "v3 --from-data-dir v2").0.contains("its WAL may have later writes"));
-    for arguments in ["v3 --from-wal-dir w", "v3 --from-data-dir ./v3/ --from-wal-dir w", "v2 --from-wal-dir w"] {
+    let other = format!("v2 --from-wal-dir w {UNCONFIRMED}");
+    for arguments in ["v3 --from-wal-dir w", "v3 --from-data-dir ./v3/ --from-wal-dir w", &other] {
         let (messages, value) = restore(&mut member, arguments);
         assert!(!messages.contains("Warning") && value == "value3", "{arguments}: {messages}{value}");
     }
@@ -108,7 +111,8 @@ fn copied_wal_with_a_zeroed_sector_is_reported() {
          dd if=/dev/zero of=$(echo w/*.wal) bs=512 seek=$sector count=1 conv=notrunc",
     );
     assert_refused(&member, "b --from-wal-dir w", "records are lost");
-    let messages = member.run("rm w/watermark.tmp; detcdutl snapshot restore b --from-wal-dir w --data-dir r 2>&1");
+    let messages =
+        member.run(&format!("rm w/watermark.tmp; detcdutl snapshot restore b --from-wal-dir w {UNCONFIRMED} 2>&1"));
     assert!(messages.contains("Warning: w: unreadable data follows"), "{messages}");
 }
 
@@ -118,7 +122,7 @@ fn accepted_loss_keeps_the_users_after_the_last_intact_revision() {
     member.run("detcdctl snapshot save b; detcdctl put k value1; detcdctl user add ann:pw; detcdctl put k value2");
     member.stop();
     corrupt_wal(&member, "d", "value2");
-    assert_eq!(restore(&mut member, "b --from-data-dir d --accept-data-loss").1, "value1");
+    assert_eq!(restore(&mut member, &format!("b --from-data-dir d --accept-data-loss {UNCONFIRMED}")).1, "value1");
     member.start("--data-dir r");
     assert_eq!(member.run("detcdctl user list"), "ann\n");
 }
@@ -137,7 +141,7 @@ fn store_that_is_ahead_of_its_wal_is_reported_and_restored() {
         let ranking = member.run(&format!("detcdutl survivors v3 {ahead}"));
         let row = |name: &str| ranking.lines().find_map(|row| row.strip_prefix(name)).unwrap().trim_start();
         assert_eq!(row(ahead), row("v3").replace("intact ", "damaged"));
-        let messages = restore(&mut member, &format!("v1 --from-data-dir {ahead}")).0;
+        let messages = restore(&mut member, &format!("v1 --from-data-dir {ahead} {UNCONFIRMED}")).0;
         assert!(messages.contains(&format!("restore {ahead} itself")), "{messages}");
         let (messages, value) = restore(&mut member, ahead);
         assert!(messages.contains("the WAL ends before the store") && value == "value3", "{messages}{value}");
@@ -149,8 +153,12 @@ fn store_that_is_ahead_of_its_wal_is_reported_and_restored() {
 fn wal_of_a_running_member_is_replayed_without_a_warning() {
     let member = Member::new();
     member.run("detcdctl snapshot save b; detcdctl put k value");
-    let messages = member.run("detcdutl snapshot restore b --from-data-dir d --data-dir r 2>&1");
-    assert!(messages.starts_with("Note: no store confirms") && messages.contains("at revision 2 "), "{messages}");
+    assert_refused(&member, "b --from-data-dir d", UNCONFIRMED);
+    let messages = member.run(&format!("detcdutl snapshot restore b --from-data-dir d {UNCONFIRMED} 2>&1"));
+    assert!(
+        messages.starts_with("Note: d/member/wal: no store confirms") && messages.contains("at revision 2 "),
+        "{messages}"
+    );
     assert!(!messages.contains("Warning") && !messages.contains("Waiting"), "{messages}");
 }
 
@@ -263,8 +271,12 @@ fn ranking_advises_only_a_restore_that_works() {
     member.run("rm far/member/lmdb/data.mdb v3/member/lmdb/data.mdb");
     corrupt_wal(&member, "v3", "value3");
     let ranking = member.run("detcdutl survivors v1 v3 far 2>&1");
-    assert!(ranking.contains("restore a recent backup with --from-data-dir far\n"), "{ranking}");
+    assert!(ranking.contains(&backup_advice("far")), "{ranking}");
     assert_eq!(restore(&mut member, advised_arguments(&ranking)).1, "value2");
+}
+
+fn backup_advice(member: &str) -> String {
+    format!("a backup from after the cluster's last restore or bootstrap with --from-data-dir {member} {UNCONFIRMED}\n")
 }
 
 fn advised_arguments(ranking: &str) -> &str {
@@ -280,7 +292,10 @@ fn ranking_prefers_later_entries_in_a_corrupt_wal_to_a_replay() {
     assert!(ranking.contains("Best survivor: v3\n") && !ranking.contains("To keep them"), "{ranking}");
 
     let ranking = member.run("touch v3/member/corrupt; detcdutl survivors v1 v2 v3 2>&1");
-    assert!(ranking.ends_with("restore v1 --from-data-dir v3 --accept-data-loss\n"), "{ranking}");
+    assert!(
+        ranking.ends_with(&format!("restore v1 --from-data-dir v3 {UNCONFIRMED} --accept-data-loss\n")),
+        "{ranking}"
+    );
 }
 
 #[test]
@@ -318,8 +333,8 @@ fn ranking_advises_a_backup_if_no_store_is_left() {
     });
     member.stop();
     let ranking = member.run("rm d/member/lmdb/data.mdb; detcdutl survivors d 2>&1");
-    assert!(ranking.contains("restore a recent backup with --from-data-dir d\n"), "{ranking}");
-    assert_eq!(restore(&mut member, "b --from-data-dir d").1, "value");
+    assert!(ranking.contains(&backup_advice("d")), "{ranking}");
+    assert_eq!(restore(&mut member, &format!("b --from-data-dir d {UNCONFIRMED}")).1, "value");
 }
 
 #[test]
@@ -337,6 +352,6 @@ fn ranking_advises_neither_a_rebuild_nor_a_salvage_of_etcds_database() {
     member.run("detcdutl export --data-dir v3 --in-place; echo older >v3/member/lmdb/exported");
     for change in ["touch v3/member/corrupt", "rm -r v3/member/lmdb"] {
         let ranking = member.run(&format!("{change}; detcdutl survivors v3 2>&1"));
-        assert!(ranking.ends_with("restore a recent backup with --from-data-dir v3\n"), "{ranking}");
+        assert!(ranking.ends_with(&backup_advice("v3")), "{ranking}");
     }
 }

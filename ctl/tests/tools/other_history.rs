@@ -1,9 +1,19 @@
 //! Tests that a restore detects the WAL of a cluster that was restored or bootstrapped since the backup.
 
 use crate::member::{Member, eventually};
-use crate::omitted_writes::{assert_refused, restore, write};
+use crate::omitted_writes::{UNCONFIRMED, assert_refused, restore, write};
 
 const FAILED_TXN: &str = r#"printf 'value("k") = "other"\n\nput k never\n\n\n' | detcdctl txn"#;
+
+/// Checks that only its own flag permits a restore that is unconfirmed because of `doubt`. Returns the value of `k`.
+#[track_caller]
+fn restore_unconfirmed(member: &mut Member, arguments: &str, doubt: &str) -> String {
+    assert_refused(member, arguments, doubt);
+    assert_refused(member, &format!("{arguments} --accept-data-loss"), UNCONFIRMED);
+    let (messages, value) = restore(member, &format!("{arguments} {UNCONFIRMED}"));
+    assert!(messages.contains("no store confirms") && messages.contains(doubt), "{messages}");
+    value
+}
 
 #[test]
 fn wal_of_a_restored_cluster_does_not_continue_the_backup_that_it_came_from() {
@@ -18,6 +28,12 @@ fn wal_of_a_restored_cluster_does_not_continue_the_backup_that_it_came_from() {
     member.stop();
     assert_refused(&member, "before --from-data-dir restored", "differs from that member's store");
     assert_refused(&member, "before --from-wal-dir restored/member/wal", "lacks the backup's newest put");
+    for flag in ["--accept-data-loss", UNCONFIRMED] {
+        assert_refused(&member, &format!("before --from-wal-dir restored/member/wal {flag}"), "newest put");
+    }
+    let both = format!("--accept-data-loss {UNCONFIRMED}");
+    assert_refused(&member, &format!("before --from-data-dir restored {both}"), "differs from that member's store");
+    member.run(&format!("detcdutl snapshot restore before --from-wal-dir restored/member/wal {both}"));
     for backup in ["unchanged", "later", "txn", "restored/member/snap/db.imported --skip-hash-check"] {
         let (messages, value) = restore(&mut member, &format!("{backup} --from-data-dir restored"));
         assert!(value == "last" && messages.contains("at revision 13"), "{backup}: {messages}");
@@ -35,7 +51,7 @@ fn failed_transactions_since_the_last_put_do_not_make_a_wal_unrelated() {
     });
     member.run(&format!("{FAILED_TXN}; detcdctl snapshot save b; detcdctl put k last"));
     member.stop();
-    assert_eq!(restore(&mut member, "b --from-wal-dir d/member/wal").1, "last");
+    assert_eq!(restore_unconfirmed(&mut member, "b --from-wal-dir d/member/wal", "no --from-data-dir"), "last");
 }
 
 /// Runs `before`, saves the backup `b`, restores it as the directory `d`, and runs `after` there.
@@ -85,12 +101,11 @@ fn store_that_is_behind_the_backup_exposes_a_restored_cluster() {
 }
 
 #[test]
-fn replay_that_no_store_confirms_says_so() {
+fn replay_that_no_store_confirms_needs_its_own_flag() {
     let heartbeat = "detcdctl put health ok";
     let mut member = restored_since(heartbeat, &format!("for i in $(seq 8); do {heartbeat}; done"));
     member.run("rm -r d/member/lmdb");
-    let (messages, _) = restore(&mut member, "b --from-data-dir d");
-    assert!(messages.contains("no store confirms the replay of d/member/wal"), "{messages}");
+    restore_unconfirmed(&mut member, "b --from-data-dir d", "d/member/wal: no store confirms");
 }
 
 #[test]
@@ -155,8 +170,7 @@ fn store_that_is_compacted_past_the_target_confirms_nothing() {
     // Only the compacted row shows that `config` had another value at the target.
     let after = format!("{}; detcdctl put k 1; detcdctl put config last; detcdctl compact --physical 5", seed("new"));
     let mut member = bootstrapped_since(&seed("old"), &after);
-    let (messages, _) = restore(&mut member, "b --from-data-dir d --to-revision 4");
-    assert!(messages.contains("compacted past the target"), "{messages}");
+    restore_unconfirmed(&mut member, "b --from-data-dir d --to-revision 4", "compacted past the target");
 }
 
 #[test]
@@ -178,8 +192,7 @@ fn store_confirms_a_replay_to_a_target_unless_it_is_corrupt() {
     let (messages, value) = restore(&mut member, "b --from-data-dir d --to-revision 2");
     assert!(value == "value1" && !messages.contains("Note") && !messages.contains("Warning"), "{messages}");
     member.run("LC_ALL=C sed -i s/value2/VALUE2/g d/member/lmdb/data.mdb");
-    let (messages, value) = restore(&mut member, "b --from-data-dir d --to-revision 2");
-    assert!(value == "value1" && messages.contains("no store confirms") && messages.contains("checksum"), "{messages}");
+    assert_eq!(restore_unconfirmed(&mut member, "b --from-data-dir d --to-revision 2", "checksum"), "value1");
 }
 
 #[test]
@@ -190,8 +203,7 @@ fn store_exposes_a_new_cluster_although_the_backup_has_the_target() {
         let arguments = format!("b --from-data-dir d --to-revision {target}");
         assert_refused(&member, &arguments, "the backup differs from that member's store");
     }
-    let (messages, _) = restore(&mut member, "b --from-wal-dir d/member/wal --to-revision 2");
-    assert!(messages.contains("No store confirms that they have the same history"), "{messages}");
+    restore_unconfirmed(&mut member, "b --from-wal-dir d/member/wal --to-revision 2", "no --from-data-dir");
     // The advised command.
     assert_eq!(restore(&mut member, "d --to-revision 2").1, "new");
 }
@@ -207,8 +219,8 @@ fn store_confirms_a_backup_that_has_the_target() {
     member.stop();
     let (messages, value) = restore(&mut member, "b --from-data-dir d --to-revision 2");
     assert!(value == "1" && !messages.contains("Note"), "{messages}");
-    let (messages, value) = restore(&mut member, "b --from-data-dir older --to-revision 2");
-    assert!(value == "1" && messages.contains("the WAL does not connect"), "{messages}");
+    let arguments = "b --from-data-dir older --to-revision 2";
+    assert_eq!(restore_unconfirmed(&mut member, arguments, "the WAL does not connect"), "1");
 }
 
 #[test]
@@ -227,8 +239,7 @@ fn store_exposes_other_permissions() {
 #[test]
 fn store_with_other_password_hashes_confirms_nothing() {
     let mut member = bootstrapped_since("detcdctl user add ann:old", "detcdctl user add ann:new; detcdctl put k v");
-    let (messages, _) = restore(&mut member, "b --from-data-dir d");
-    assert!(messages.contains("its password hashes differ"), "{messages}");
+    restore_unconfirmed(&mut member, "b --from-data-dir d", "its password hashes differ");
 }
 
 #[test]
@@ -236,6 +247,5 @@ fn store_that_is_compacted_between_the_target_and_the_backup_confirms_nothing() 
     let seed = |value| format!("detcdctl put k {value}; detcdctl put k last");
     let after = format!("{}; detcdctl compact --physical 3", seed("new"));
     let mut member = bootstrapped_since(&seed("old"), &after);
-    let (messages, _) = restore(&mut member, "b --from-data-dir d --to-revision 2");
-    assert!(messages.contains("compacted past the target"), "{messages}");
+    restore_unconfirmed(&mut member, "b --from-data-dir d --to-revision 2", "compacted past the target");
 }

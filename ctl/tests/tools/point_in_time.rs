@@ -1,6 +1,7 @@
 //! Tests of point-in-time restore.
 
 use crate::member::{Member, eventually};
+use crate::omitted_writes::UNCONFIRMED;
 
 #[test]
 fn backup_plus_wal_restores_a_compacted_revision() {
@@ -28,7 +29,9 @@ fn backup_plus_wal_restores_a_compacted_revision() {
     member.assert_fails("detcdutl restore b --from-data-dir .", 1, "pass that directory as --from-wal-dir");
     for target in ["--to-revision 4".to_owned(), format!("--to-time {time}")] {
         member.kill();
-        member.run(&format!("rm -rf r; detcdutl snapshot restore b --data-dir r --from-data-dir d {target}"));
+        member.run(&format!(
+            "rm -rf r; detcdutl snapshot restore b --data-dir r --from-data-dir d {UNCONFIRMED} {target}"
+        ));
         member.start("--data-dir r");
         assert_eq!(member.run("detcdctl endpoint hashkv"), before, "{target}");
     }
@@ -44,7 +47,7 @@ fn advice_for_a_damaged_wal_restores_a_revision_before_the_damage() {
         member.run(&format!("{damage} w/*00.wal"));
         let restore = "detcdutl snapshot restore b --data-dir r --from-wal-dir w --to-revision 2";
         member.assert_fails(restore, 1, "add --accept-data-loss");
-        member.run(&format!("{restore} --accept-data-loss"));
+        member.run(&format!("{restore} --accept-data-loss {UNCONFIRMED}"));
         member.start("--data-dir r");
         assert_eq!(member.run("detcdctl get k --print-value-only").trim(), "intact");
     }
@@ -60,6 +63,7 @@ fn advice_for_a_damaged_wal_rolls_a_newer_backup_forward() {
     member.run("cp -r d/member/wal w; LC_ALL=C sed -zi s/damaged/Damaged/ w/*00.wal");
     let restore = "detcdutl snapshot restore b --data-dir r --from-wal-dir w --to-revision 58";
     member.assert_fails(restore, 1, "add --accept-data-loss");
+    let restore = format!("{restore} {UNCONFIRMED}");
     member.run(&format!("{restore} --accept-data-loss; rm w/*00.wal; {restore} --data-dir trimmed"));
     member.start("--data-dir r");
     assert_eq!(member.run("detcdctl get k --print-value-only").trim(), "intact");

@@ -89,6 +89,10 @@ struct RestorePoint {
     /// Restores even if the replay omits writes. Of a corrupt WAL, it replays the entries up to the damage.
     #[arg(long)]
     accept_data_loss: bool,
+    /// Restores even if no store confirms that the backup and the WAL have the same history. Use it only if the
+    /// cluster was neither restored nor bootstrapped since the backup: otherwise the result mixes two histories.
+    #[arg(long)]
+    accept_unconfirmed_history: bool,
 }
 
 pub(crate) fn parse_bump(text: &str) -> Result<i64, String> {
@@ -126,7 +130,14 @@ impl RestorePoint {
         // Without another member's directory, --from-wal-dir names this member's separate WAL.
         let is_own = backup.is_dir() && (is_same(&own_wal, &wal_dir) || !own_wal.exists() && data_dir.is_none());
         let displaced_wal_dir = (backup.is_dir() && !is_own).then_some(own_wal);
-        WalReplay { wal_dir, is_own, data_dir, displaced_wal_dir, accepts_loss: self.accept_data_loss }
+        WalReplay {
+            wal_dir,
+            is_own,
+            data_dir,
+            displaced_wal_dir,
+            accepts_loss: self.accept_data_loss,
+            accepts_unconfirmed: self.accept_unconfirmed_history,
+        }
     }
 }
 

@@ -29,6 +29,8 @@ pub(super) struct WalReplay {
     /// The WAL of the restored data directory, if another one is replayed. It need not exist.
     pub(super) displaced_wal_dir: Option<PathBuf>,
     pub(super) accepts_loss: bool,
+    /// Whether the user vouches that the backup and the WAL have the same history.
+    pub(super) accepts_unconfirmed: bool,
 }
 
 impl WalReplay {

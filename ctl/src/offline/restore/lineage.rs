@@ -2,6 +2,10 @@
 //!
 //! A restored cluster can have the same IDs, and starts its log again. It may therefore reach a backup's index and term
 //! with other entries, which a replay would skip. The store beside the WAL shows that. A WAL alone can only suggest it.
+//!
+//! Invariant: a restore that the store refutes is refused, and one that it does not confirm needs
+//! `--accept-unconfirmed-history`. `--accept-data-loss` permits neither, because a mixed history is worse than a short
+//! one: it has states that no client has ever seen.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -25,7 +29,7 @@ use super::forward::{WalReplay, replay_until};
 use super::settings::Settings;
 use crate::offline::continuation::Continuation;
 use crate::offline::source::{NO_WAIT, Source};
-use crate::offline::{ToolError, block_on, lmdb_copy, load_store};
+use crate::offline::{ToolError, block_on, lmdb_copy, load_store, refused};
 use crate::text::eprint_line;
 
 /// How far back the newest put is searched for.
@@ -115,10 +119,11 @@ impl WalReplay {
             Verdict::Differs => {
                 let subject = if replayed.applied().index == origin.progress.index { "backup" } else { "replay" };
                 let cause = format!(
-                    "the {subject} differs from that member's store. Unless the store is wrong, its cluster was \
-                     restored or bootstrapped since the backup"
+                    "the {subject} differs from that member's store, so its cluster was restored or bootstrapped \
+                     since the backup: {REMEDY}. If you know that the store is wrong, omit --from-data-dir, and pass \
+                     only --from-wal-dir"
                 );
-                self.omit(&cause, REMEDY).map(|()| None)
+                Err(refused(&self.wal_dir, cause))
             }
             Verdict::Unknown(doubt) => Ok(Some(doubt)),
         }
@@ -135,12 +140,21 @@ impl WalReplay {
         let is_compacted =
             witness.as_ref().is_ok_and(|it| it.store.compacted().is_ok_and(|revision| target < revision));
         let doubt = self.check_against(witness, &Origin::of(backup)?, backup, scratch)?;
-        if let Some(doubt) = doubt.or_else(|| is_compacted.then(|| COMPACTED.to_owned())) {
-            eprint_line(format!(
-                "Note: the backup has that revision, so {} is not replayed. No store confirms that they have the same history ({doubt})",
-                self.wal_dir.display()
-            ));
+        let Some(doubt) = doubt.or_else(|| is_compacted.then(|| COMPACTED.to_owned())) else { return Ok(()) };
+        self.accept_unconfirmed(&doubt, "the backup's revision of that number is not the member's")
+    }
+
+    /// Refuses unless the user vouches for the history. `risk` is what happens if the histories differ.
+    fn accept_unconfirmed(&self, doubt: &str, risk: &str) -> Result<(), ToolError> {
+        let cause = format!("no store confirms that this WAL and the backup have the same history ({doubt})");
+        if !self.accepts_unconfirmed {
+            let cause = format!(
+                "{cause}. If the cluster was restored or bootstrapped since the backup, {risk}: {REMEDY}. If it was \
+                 not, add --accept-unconfirmed-history"
+            );
+            return Err(refused(&self.wal_dir, cause));
         }
+        eprint_line(format!("Note: {}: {cause}", self.wal_dir.display()));
         Ok(())
     }
 
@@ -149,17 +163,13 @@ impl WalReplay {
         // The replay reports the damage that concerns it.
         let lacks = |put| block_on(has_only_other_puts(&self.wal_dir, origin.progress.index, put)).unwrap_or(false);
         if origin.newest_put.as_ref().is_some_and(lacks) {
-            return self.omit(
+            self.omit(
                 "the WAL lacks the backup's newest put, and no store confirms the replay. That matters only if the \
                  cluster was restored or bootstrapped since the backup",
                 REMEDY,
-            );
+            )?;
         }
-        eprint_line(format!(
-            "Note: no store confirms the replay of {} ({doubt}). That matters only if the cluster was restored or bootstrapped since the backup. The result then mixes two histories: {REMEDY}",
-            self.wal_dir.display()
-        ));
-        Ok(())
+        self.accept_unconfirmed(doubt, "the result mixes two histories")
     }
 
     /// Only stores at the same index can agree, so a copy of the earlier one catches up. Fails if a store is corrupt.
