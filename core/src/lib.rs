@@ -19,6 +19,7 @@
 //! - `backup`: continuous backup
 //! - `health`: which members are sick, and what they do about it
 //! - `overload`: which requests wait, and which are rejected
+//! - `policy`: which of those reactions the operator has disabled
 //! - `integrity`: which members are corrupt
 //! - `apply`: the state machine
 //! - `watch`: event delivery
@@ -53,6 +54,8 @@ pub mod mutants;
 pub mod mvcc;
 #[doc(hidden)]
 pub mod overload;
+#[doc(hidden)]
+pub mod policy;
 #[doc(hidden)]
 pub mod quota;
 pub mod raft;

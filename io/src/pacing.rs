@@ -20,7 +20,7 @@ pub struct Pace {
 impl Pace {
     #[must_use]
     pub fn start(state: Arc<MemberState>) -> Self {
-        Self { pacer: Pacer::new(state.activity()), state, epoch: Instant::now() }
+        Self { pacer: Pacer::new(state.activity(), state.policies()), state, epoch: Instant::now() }
     }
 
     /// The limits of the next chunk.

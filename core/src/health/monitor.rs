@@ -11,6 +11,7 @@ use super::diagnosis::{Diagnosis, Symptoms};
 use super::{Apply, Assessment, Cause, FollowerHealth, Response, Service, Vitals};
 use crate::ids::{Index, MemberId};
 use crate::mutants::mutated;
+use crate::policy::{Policies, Policy};
 
 const TICKS_PER_ELECTION: u32 = 5;
 /// Half of the leader's window of appends. At the whole, a follower stops receiving.
@@ -112,6 +113,7 @@ enum Link {
 #[derive(Debug, Default)]
 pub struct Monitor {
     election: Duration,
+    policies: Policies,
     peers: BTreeMap<MemberId, Peer>,
     probed_at: Option<Duration>,
     applied: Stall,
@@ -126,8 +128,8 @@ pub struct Monitor {
 
 impl Monitor {
     #[must_use]
-    pub fn new(election: Duration) -> Self {
-        Self { election, ..Self::default() }
+    pub fn new(election: Duration, policies: Policies) -> Self {
+        Self { election, policies, ..Self::default() }
     }
 
     #[must_use]
@@ -176,10 +178,12 @@ impl Monitor {
         let diagnosis =
             Diagnosis { vitals, symptoms, responses: role.other_voters.iter().filter_map(response).collect() };
         self.assess(now, &diagnosis, &mut plan.assessment);
-        plan.handover = self.check_leadership(now, &diagnosis, commit_stall);
+        if self.policies.is_enabled(Policy::LeaderHandover) {
+            plan.handover = self.check_leadership(now, &diagnosis, commit_stall);
+            let has_yielded = self.leadership.backoff.is_some_and(|(at, _)| now < at + HOLD * election);
+            plan.avoids_leadership = has_yielded || now < self.slow_until;
+        }
         self.check_link(vitals, &mut plan);
-        let has_yielded = self.leadership.backoff.is_some_and(|(at, _)| now < at + HOLD * election);
-        plan.avoids_leadership = has_yielded || now < self.slow_until;
         plan
     }
 

@@ -3,6 +3,7 @@
 use core::time::Duration;
 
 use crate::ids::Index;
+use crate::policy::{Policies, Policy};
 
 const PERIOD: Duration = Duration::from_millis(50);
 /// The mean latency may rise by half, and by this much more.
@@ -40,17 +41,21 @@ pub struct Pacer {
     period_start: (Duration, Activity),
     speed: usize,
     chunk_factor: usize,
+    /// Without pacing, the copy has the highest speed from the start.
+    is_enabled: bool,
 }
 
 impl Pacer {
     /// Times count from this call.
     #[must_use]
-    pub const fn new(activity: Activity) -> Self {
+    pub const fn new(activity: Activity, policies: Policies) -> Self {
+        let is_enabled = policies.is_enabled(Policy::MaintenancePacing);
         Self {
             usual_micros: activity.usual_micros,
             period_start: (Duration::ZERO, activity),
-            speed: 0,
+            speed: if is_enabled { 0 } else { SPEEDS.len() - 1 },
             chunk_factor: 1,
+            is_enabled,
         }
     }
 
@@ -62,7 +67,7 @@ impl Pacer {
     /// Returns the pause after a chunk.
     pub fn on_chunk(&mut self, now: Duration, took: Duration, activity: Activity) -> Duration {
         let (started, before) = self.period_start;
-        if started + PERIOD <= now {
+        if self.is_enabled && started + PERIOD <= now {
             self.period_start = (now, activity);
             let latency = activity.latency_micros.wrapping_sub(before.latency_micros);
             self.speed = match latency.checked_div(activity.requests - before.requests) {
@@ -97,11 +102,17 @@ mod tests {
 
     #[test]
     fn speed_follows_the_latency_of_clients() {
-        let pacer = &mut Pacer::new(Activity { usual_micros: 2_000, ..Activity::default() });
+        let pacer = &mut Pacer::new(Activity { usual_micros: 2_000, ..Activity::default() }, Policies::ALL_ENABLED);
         assert_eq!(settle(pacer, 0, 0, 0, 4), (32, 0), "idle");
         assert_eq!(settle(pacer, 0, 0, 0, 100), (1, 0), "idle on a slow disk");
         assert_eq!(settle(pacer, 0, 0, 9, 4), (1, 4), "a follower");
         assert_eq!(settle(pacer, 9, 4_000, 9, 4), (8, 1), "unaffected clients");
         assert_eq!(settle(pacer, 9, 4_100, 9, 4), (1, 12), "delayed clients");
+    }
+
+    #[test]
+    fn copy_without_pacing_never_pauses() {
+        let pacer = &mut Pacer::new(Activity::default(), Policies::ALL_ENABLED.without(Policy::MaintenancePacing));
+        assert_eq!(settle(pacer, 9, 900_000, 9, 4), (32, 0));
     }
 }

@@ -1,6 +1,7 @@
 //! Supplies the clock and the transport's evidence to [`detcd_core::raft::failover`].
 
 use detcd_core::ids::MemberId;
+use detcd_core::policy::Policy;
 
 use super::Driver;
 use crate::clock::Instant;
@@ -11,6 +12,9 @@ impl<B: Backend> Driver<B> {
     /// Starts a fast failover if `member` is the leader. It is off with etcd or earlier detcd members, which rely on
     /// the full leader lease when they renew client leases.
     pub(super) fn on_refused(&mut self, member: MemberId) {
+        if !self.handle.state().policies().is_enabled(Policy::FastFailover) {
+            return;
+        }
         let is_supported = |id| id == self.raft.id() || self.network.transport().supports_fast_failover(id);
         if !self.raft.configuration().members().all(is_supported) {
             return;

@@ -18,6 +18,7 @@ pub mod features;
 pub mod fuzz;
 pub mod logging;
 mod memory;
+mod policies;
 pub mod read;
 pub mod refused;
 mod strict;
@@ -31,6 +32,7 @@ use std::time::Duration;
 use detcd_common::log::{Format, Line, Output, Severity};
 use detcd_core::memory::Shares;
 use detcd_core::mvcc::auto_compact::Retention;
+use detcd_core::policy::Policies;
 use detcd_core::quota::reclaim::ReclaimConfig;
 use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::boot::options::StartOptions;
@@ -67,6 +69,7 @@ pub struct Config {
     pub warnings: Warnings,
     pub auth: Auth,
     pub features: Features,
+    pub policies: Policies,
 }
 
 /// Data directories and file retention.

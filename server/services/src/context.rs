@@ -196,9 +196,10 @@ impl<B: Backend> ServerContext<B> {
         let ContextParts { driver, store, identity, limits, fanout, maintenance, network, auth, faults } = parts;
         let reply_budget = ReplyBudget::new(driver.memory().clone(), limits.timeout);
         let counters = ServiceCounters::default();
+        let policies = driver.state().policies();
         Self {
             inner: Arc::new(Inner {
-                shedder: Arc::new(Shedder::new(limits.timeout, driver.memory().clone())),
+                shedder: Arc::new(Shedder::new(limits.timeout, driver.memory().clone(), policies)),
                 driver,
                 store,
                 identity,
@@ -206,7 +207,7 @@ impl<B: Backend> ServerContext<B> {
                 counters,
                 reply_budget,
                 admission: Admission::default(),
-                diverter: Arc::new(Diverter::new(limits.timeout, limits.election_timeout())),
+                diverter: Arc::new(Diverter::new(limits.timeout, limits.election_timeout(), policies)),
                 renewals: RenewalQueues::default(),
                 audit_log: OnceLock::new(),
                 backup_status: watch::Sender::new(None),

@@ -13,6 +13,7 @@ use detcd_common::size;
 use detcd_core::backup::status::{BackupStatus, LAG_WARNING_MILLIS, Problem};
 use detcd_core::ids::MemberId;
 use detcd_core::membership::Member;
+use detcd_core::policy::Policy;
 use detcd_io::clock::wall_millis;
 use detcd_io::store::backend::Backend;
 use detcd_services::context::ServerContext;
@@ -54,6 +55,7 @@ pub(super) async fn page<B: Backend>(
         format!("{HEAD}<title>{name} · detcd</title><h1>{name}</h1>"),
         format!("<p>detcd {}, as etcd {VERSION}, in cluster {cluster:x}.</p>", env!("CARGO_PKG_VERSION")),
         health_summary(&member),
+        disabled_policies(&member),
         table("Members", ["name", "id", "role", "connection", "entries behind"], members),
         table("Log", ["term", "committed", "not yet applied"], [log_row(&member)]),
         table("Store", ["keys", "revision", "size", "in use", "quota"], [store_row(&member)]),
@@ -94,6 +96,11 @@ fn health_summary<B: Backend>(member: &ServerContext<B>) -> String {
         return "<p>Healthy: there is a leader, all members are connected, and no alarm is active.</p>".to_owned();
     }
     format!(r#"<p class="trouble">{}</p>"#, problems.join("<br>"))
+}
+
+fn disabled_policies<B: Backend>(member: &ServerContext<B>) -> String {
+    let names: Vec<_> = member.driver().state().policies().disabled().map(Policy::name).collect();
+    if names.is_empty() { String::new() } else { format!("<p>Disabled automatic policies: {}.</p>", names.join(", ")) }
 }
 
 async fn member_row<B: Backend>(member: &ServerContext<B>, other: &Member) -> [String; 5] {

@@ -1,6 +1,7 @@
 //! The lines that etcd logs while it starts. Entry scripts and tests wait for their texts.
 
 use detcd_common::program::VERSION;
+use detcd_core::policy::Policy;
 use detcd_io::boot::url::join;
 use detcd_io::wal::Metadata;
 use detcd_services::config::Config;
@@ -28,6 +29,10 @@ pub(super) fn starting(config: &Config, metadata: Metadata) {
     );
     urls.listen_peer.iter().for_each(|url| tracing::info!(address = url.authority(), "serving peer traffic"));
     urls.listen_metrics.iter().for_each(|url| tracing::info!(address = url.as_str(), "serving metrics"));
+    let disabled: Vec<_> = config.policies.disabled().map(Policy::name).collect();
+    if !disabled.is_empty() {
+        tracing::warn!(policies = disabled.join(", "), "automatic policies are disabled");
+    }
 }
 
 /// Logged once clients are served.

@@ -15,6 +15,7 @@ mod member_stats;
 mod memory;
 mod overload;
 mod peers;
+mod policies;
 mod process;
 pub(crate) mod rpc;
 pub(crate) mod store_health;
@@ -231,6 +232,7 @@ impl Metrics {
             let help = "Audit log lines that were dropped because an output was blocked or failing.";
             out.counters("etcd_server_audit_lines_lost_total", help).count(&[], log.outputs.lost());
         }
+        policies::add(&mut out, member.driver().state().policies());
         overload::add(&mut out, member.shedder());
         health::add(&mut out, member.identity().member, member.diverter());
         backup::add(&mut out, member.backup_status().borrow().as_ref());

@@ -8,6 +8,7 @@ use detcd_core::health::monitor::{Handover, Monitor};
 use detcd_core::health::{Apply, Assessment, Report, Response, Service, Vitals};
 use detcd_core::ids::MemberId;
 use detcd_io::clock::Instant;
+use detcd_io::marks::Mark;
 use detcd_io::store::backend::Backend;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
@@ -30,7 +31,7 @@ pub async fn run<B: Backend>(member: ServerContext<B>) {
 
 async fn monitor<B: Backend>(member: &ServerContext<B>) {
     let (driver, epoch) = (member.driver(), Instant::now());
-    let mut monitor = Monitor::new(member.limits().election_timeout());
+    let mut monitor = Monitor::new(member.limits().election_timeout(), driver.state().policies());
     let (mut probes, mut polls) = (FuturesUnordered::new(), FuturesUnordered::new());
     let mut link_tests = FuturesUnordered::new();
     let (mut vitals, mut sample) = (Vitals::default(), None);
@@ -69,9 +70,13 @@ async fn monitor<B: Backend>(member: &ServerContext<B>) {
 fn give_up_leadership<B: Backend>(member: &ServerContext<B>, handover: Handover) {
     match handover {
         Handover::Transfer(to) => {
-            tracing::warn!(%to, "this leader is slower than its followers; transferring leadership")
+            Mark::SickLeaderTransferred.hit();
+            tracing::warn!(%to, "this leader is slower than its followers; transferring leadership");
         }
-        Handover::StepDown => tracing::warn!("this leader cannot commit or transfer leadership; stepping down"),
+        Handover::StepDown => {
+            Mark::SickLeaderSteppedDown.hit();
+            tracing::warn!("this leader cannot commit or transfer leadership; stepping down");
+        }
     }
     member.diverter().handovers.fetch_add(1, Ordering::Relaxed);
     member.driver().give_up_leadership(handover);
@@ -128,8 +133,8 @@ fn log_changes<B: Backend>(member: &ServerContext<B>, before: &Assessment, after
             None => tracing::info!(member = %id, name = name(), "a member is no longer sick"),
         }
     }
-    match after.service {
-        service if service == before.service => {}
+    match member.diverter().service_for(after) {
+        service if service == member.diverter().service_for(before) => {}
         Service::Normal => tracing::info!("no longer sending clients to other members"),
         service => tracing::warn!(?service, "sending clients to other members"),
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use detcd_common::log::{Line, Severity};
 use detcd_core::memory::{Consumer, Shares};
+use detcd_core::policy::Policies;
 use detcd_core::quota::reclaim::{FREE_BYTES_MIN, FREE_PERCENT_MIN, ReclaimConfig};
 use detcd_io::boot::inspect::MemberPaths;
 use detcd_io::boot::options::{ClusterState, Recovery, StartOptions, single_member_cluster};
@@ -25,7 +26,7 @@ use super::strict::warn_or_reject;
 use super::validate::{DEFAULT_CLUSTER, Invalid, retention};
 use super::{
     Config, Data, HttpAccess, Keepalive, Limits, PeerTimeouts, Raft, Refused, Sockets, Store, Urls, Warnings, Watch,
-    auto_cluster, backup, discovery, features, logging, memory, tls, tokens,
+    auto_cluster, backup, discovery, features, logging, memory, policies, tls, tokens,
 };
 use crate::fanout;
 use crate::flags::settings::Settings;
@@ -56,6 +57,7 @@ pub fn build(
     let tls = tls::build(settings, &data.paths.data_dir);
     let memory_limit = memory::limit(settings, &open)?;
     let memory = memory::build(settings, memory_limit, lines)?;
+    let disabled_policies = settings.texts("disable-policies").join(",");
     Ok(Config {
         start_options,
         data,
@@ -101,6 +103,7 @@ pub fn build(
         warnings: warnings(settings),
         auth: tokens::build(settings, open, lines)?,
         features: features::build(settings, lines)?,
+        policies: policies::disable(Policies::ALL_ENABLED, "--disable-policies", &disabled_policies)?,
     })
 }
 

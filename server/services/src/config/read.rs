@@ -13,12 +13,15 @@ use detcd_common::log::{Line, Severity};
 use detcd_io::boot::url::escape_non_utf8;
 
 use super::validate::{Invalid, Origin, validate};
-use super::{Outcome, Refused, Request, build};
+use super::{Outcome, Refused, Request, build, policies};
 use crate::flags::command_line::{self, Invocation};
 use crate::flags::environment;
 use crate::flags::file::{self, FileError};
 use crate::flags::redact::redacted_value;
 use crate::flags::settings::{Settings, Source};
+
+/// Adds to `--disable-policies`. Unlike an `ETCD_` variable, it also applies with a config file.
+const POLICIES_VARIABLE: &str = "DETCD_DISABLE_POLICIES";
 
 /// Reads the configuration. `args` is the command line without the program name, and `open` reads a file.
 pub fn read_bytes(
@@ -57,7 +60,15 @@ fn read_request(
     let env_path = variables.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE").map(|(_, path)| path);
     let path = from_flags.path("config-file").or_else(|| env_path.filter(|path| !path.is_empty()).map(Into::into));
     let (settings, origin) = match path {
-        Some(path) => (from_file(&path, &open, lines)?, Origin::File),
+        Some(path) => {
+            if from_flags.source("disable-policies") != Source::Default {
+                let hint = format!("move the list into the file, or set {POLICIES_VARIABLE}");
+                lines.push(
+                    Line::new(Severity::Warn, "--disable-policies is ignored with a config file").with("hint", hint),
+                );
+            }
+            (from_file(&path, &open, lines)?, Origin::File)
+        }
         None => {
             environment::read(variables, &mut from_flags, lines)?;
             (from_flags, Origin::CommandLine)
@@ -68,6 +79,10 @@ fn read_request(
     let mut config = build::build(&settings, open, lines)?;
     config.data.exports_on_stop = rollback_variable(variables, "DETCD_EXPORT_ON_STOP")?;
     config.features.keeps_cluster_version = rollback_variable(variables, "DETCD_KEEP_CLUSTER_VERSION")?;
+    if let Some((_, list)) = variables.iter().find(|(name, _)| name == POLICIES_VARIABLE) {
+        config.policies = policies::disable(config.policies, POLICIES_VARIABLE, &list.to_string_lossy())?;
+    }
+    warn_about_misspelled_policies_variable(variables, lines);
     *redacted = settings.redacted();
     Ok(Request::Start(Box::new(config)))
 }
@@ -102,6 +117,15 @@ fn from_file(
     let message = "loaded server configuration, other configuration command line flags and environment variables will be ignored if provided";
     lines.push(Line::new(Severity::Info, message).with("path", path));
     Ok(settings)
+}
+
+fn warn_about_misspelled_policies_variable(variables: &[(String, OsString)], lines: &mut Vec<Line>) {
+    for (name, _) in variables {
+        if name.starts_with("DETCD_DISABLE") && name != POLICIES_VARIABLE {
+            let line = Line::new(Severity::Warn, "ignored an unknown environment variable").with("name", name.clone());
+            lines.push(line.with("hint", format!("to disable policies, set {POLICIES_VARIABLE}")));
+        }
+    }
 }
 
 fn warn_about_deprecated_flags(settings: &Settings, lines: &mut Vec<Line>) {

@@ -74,6 +74,8 @@ pub enum Invalid {
     DiscoveryDomain,
     #[error("{0} must be true or false, not {1:?}")]
     RollbackVariable(&'static str, String),
+    #[error("{setting} names the unknown policy {name:?}; use all, or any of {known}")]
+    UnknownPolicy { setting: &'static str, name: String, known: String },
     /// A warning that `--strict` turns into an error.
     #[error("{0}; correct it, or start without --strict")]
     Strict(String),

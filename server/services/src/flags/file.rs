@@ -143,7 +143,7 @@ fn set(index: usize, node: &Node, settings: &mut Settings) -> Result<(), FileErr
             (Kind::Text | Kind::Urls | Kind::Origins | Kind::Gates, _) => {
                 return set_text(index, &scalar.text, settings);
             }
-            (Kind::Texts | Kind::UniqueTexts, _) if !is_list(flag) || flag.name.starts_with("audit-") => {
+            (Kind::Texts | Kind::UniqueTexts, _) if !is_list(flag) || is_own_list(flag) => {
                 return set_text(index, &scalar.text, settings);
             }
             _ => None,
@@ -219,6 +219,11 @@ fn type_error(flag: &Flag, node: &Node) -> FileError {
 /// Whether the flag is a sequence in YAML. `host-whitelist` is a comma-separated string, as on the command line.
 fn is_list(flag: &Flag) -> bool {
     matches!(flag.kind, Kind::Texts | Kind::UniqueTexts) && flag.name != "host-whitelist"
+}
+
+/// Whether a list is detcd's own, and so may also be written with commas. etcd requires a sequence.
+fn is_own_list(flag: &Flag) -> bool {
+    flag.name.starts_with("audit-") || flag.name == "disable-policies"
 }
 
 /// The non-empty strings of a sequence. Returns `None` if an item is not a scalar.

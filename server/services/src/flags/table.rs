@@ -304,6 +304,7 @@ pub const FLAGS: &[Flag] = &[
     supported("bootstrap-defrag-threshold-megabytes", Uint, "0", Tuning, "defragment the database after startup if that reclaims at least this many MiB; 0 disables this"),
     supported("auto-defrag-delay", Duration, "15m0s", Tuning, "defragment online, one member at a time, once half of the store and at least 32MiB have stayed free for this long; 0 disables this"),
     supported("quota-auto-recover", Bool, "false", Tuning, "from 90% of --quota-backend-bytes, compact old history regardless of the retention, defragment, and disarm the NOSPACE alarm"),
+    supported("disable-policies", UniqueTexts, "", Tuning, "comma-separated automatic policies to turn off, or all: load-shedding, client-diversion, leader-handover, fast-failover, maintenance-pacing; the variable DETCD_DISABLE_POLICIES adds to the list, and etcd ignores it"),
     supported("max-learners", Int, "1", Tuning, "maximum number of learners in the cluster; must be the same on all members"),
     supported("snapshot-catchup-entries", Uint64, "5000", Tuning, "number of applied Raft entries kept in memory so that slow followers can catch up; 0 means 5000"),
     supported("auto-cluster", Text, "", Clustering, "bootstrap, join, replace and remove members automatically; lists all possible members in order, as NAME=PEER_URL,... or as one NAME=PEER_URL in which {n} stands for 0 to 8"),
@@ -352,7 +353,7 @@ mod tests {
     fn flag_names_and_file_keys_are_unique() {
         let mut names: Vec<&str> = FLAGS.iter().map(|flag| flag.name).collect();
         let mut keys: Vec<&str> = FLAGS.iter().filter_map(|flag| flag.yaml).collect();
-        assert_eq!((names.len(), keys.len()), (151, 129));
+        assert_eq!((names.len(), keys.len()), (152, 130));
         names.sort_unstable();
         keys.sort_unstable();
         assert!(names.windows(2).all(|pair| pair[0] != pair[1]));

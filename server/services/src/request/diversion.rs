@@ -12,7 +12,9 @@ use std::time::Duration;
 use detcd_common::status::{Refused, SINGLE_ENDPOINT_KEY};
 use detcd_core::health::diversion::{Call, Diversion, Retries, Verdict};
 use detcd_core::health::{Assessment, Service};
+use detcd_core::policy::{Policies, Policy};
 use detcd_io::clock::Instant;
+use detcd_io::marks::Mark;
 use tokio::sync::Notify;
 use tonic::{Request, Status};
 
@@ -25,6 +27,7 @@ pub struct Reconnect(pub Arc<Notify>);
 /// The last assessment of the health monitor, and its effect on clients.
 #[derive(Debug)]
 pub struct Diverter {
+    is_enabled: bool,
     epoch: Instant,
     is_active: AtomicBool,
     assessment: Mutex<Assessment>,
@@ -73,10 +76,11 @@ fn describe<T>(request: &Request<T>, message: &[u8]) -> Call {
 
 impl Diverter {
     #[must_use]
-    pub fn new(request_timeout: Duration, election: Duration) -> Self {
+    pub fn new(request_timeout: Duration, election: Duration, policies: Policies) -> Self {
+        let is_enabled = policies.is_enabled(Policy::ClientDiversion);
         let (is_active, assessment, ticked, diverted, handovers) = Default::default();
         let policy = Mutex::new(Diversion::new(request_timeout, election));
-        Self { epoch: Instant::now(), is_active, assessment, policy, ticked, diverted, handovers }
+        Self { is_enabled, epoch: Instant::now(), is_active, assessment, policy, ticked, diverted, handovers }
     }
 
     fn policy(&self) -> MutexGuard<'_, Diversion> {
@@ -91,9 +95,15 @@ impl Diverter {
         self.assessment.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// How the member treats its clients, given its assessment of itself.
+    pub(crate) const fn service_for(&self, assessment: &Assessment) -> Service {
+        if self.is_enabled { assessment.service } else { Service::Normal }
+    }
+
     pub(crate) fn publish(&self, assessment: Assessment) {
-        self.policy().set_service(self.epoch.elapsed(), assessment.service);
-        self.is_active.store(assessment.service != Service::Normal, Ordering::Relaxed);
+        let service = self.service_for(&assessment);
+        self.policy().set_service(self.epoch.elapsed(), service);
+        self.is_active.store(service != Service::Normal, Ordering::Relaxed);
         *self.assessment.lock().unwrap_or_else(PoisonError::into_inner) = assessment;
         if self.is_active() {
             self.ticked.notify_waiters();
@@ -106,6 +116,8 @@ impl Diverter {
     }
 
     fn refusal(&self) -> Status {
+        assert!(self.is_enabled, "a client was diverted although diversion is disabled");
+        Mark::ClientDiverted.hit();
         self.diverted.fetch_add(1, Ordering::Relaxed);
         Refused::Diverted.into()
     }

@@ -12,10 +12,12 @@ use detcd_core::overload::RequestId;
 use detcd_core::overload::backlog::Unread;
 use detcd_core::overload::lists::ListTurns;
 use detcd_core::overload::writes::{Slot, Verdict, Write, WriteQueue};
+use detcd_core::policy::{Policies, Policy};
 use detcd_io::clock::Instant;
 use detcd_io::codec::entry;
 use detcd_io::coop;
 use detcd_io::handle::{DriverHandle, ProposeError};
+use detcd_io::marks::Mark;
 use detcd_io::memory::{Consumer, MemoryBudget};
 use futures_util::future::select;
 use tokio::sync::{Notify, oneshot};
@@ -116,6 +118,7 @@ impl Rejections {
 
 #[derive(Debug)]
 pub struct Shedder {
+    is_enabled: bool,
     epoch: Instant,
     request_timeout: Duration,
     memory: MemoryBudget,
@@ -165,9 +168,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Shedder {
-    pub(crate) fn new(request_timeout: Duration, memory: MemoryBudget) -> Self {
+    pub(crate) fn new(request_timeout: Duration, memory: MemoryBudget, policies: Policies) -> Self {
         let (numbers, writes, poll_wakeup, is_polling, lists, rejections) = Default::default();
         Self {
+            is_enabled: policies.is_enabled(Policy::LoadShedding),
             epoch: Instant::now(),
             request_timeout,
             memory,
@@ -178,6 +182,11 @@ impl Shedder {
             lists,
             rejections,
         }
+    }
+
+    /// Whether requests may be queued and shed. Large reads take turns either way.
+    pub const fn is_enabled(&self) -> bool {
+        self.is_enabled
     }
 
     /// Polls the write queue while it is not empty, because no proposal in flight may ever complete.
@@ -289,7 +298,8 @@ impl Shedder {
 
     /// Yields between two steps of a read. The turn ends before the step, which may block on the disk.
     pub(crate) async fn next_turn(&self, read: &mut LargeRead) -> Result<(), Status> {
-        let deadline = read.request.and_then(|request| request.deadline).filter(|_| read.id.is_none());
+        let may_be_shed = self.is_enabled && read.id.is_none();
+        let deadline = read.request.and_then(|request| request.deadline).filter(|_| may_be_shed);
         let connection = read.request.map_or(UNKNOWN_CLIENT, |request| request.connection);
         let (id, arrived) = (*read.id.get_or_insert_with(|| self.new_id(connection)), Instant::now());
         let (sender, receiver) = oneshot::channel();
@@ -318,6 +328,8 @@ impl Shedder {
     }
 
     fn record(&self, queue: Queue, client: SocketAddr) {
+        assert!(self.is_enabled, "a request was shed although load shedding is disabled");
+        Mark::RequestShed.hit();
         let (host, now, mut rejections) = (client.ip().to_canonical(), Instant::now(), lock(&self.rejections));
         rejections.totals[queue as usize] += 1;
         if let Some((count, last)) = rejections.hosts.get_mut(&host).filter(|(_, last)| now < *last + REPORT_PERIOD) {
@@ -339,7 +351,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn named_hosts_are_limited_and_expire() {
-        let shedder = Shedder::new(Duration::MAX, MemoryBudget::default());
+        let shedder = Shedder::new(Duration::MAX, MemoryBudget::default(), Policies::ALL_ENABLED);
         (0..100).for_each(|host| shedder.record(Queue::Writes, SocketAddr::from(([10, 0, 0, host], 1))));
         assert_eq!(shedder.rejections().hosts.len(), HOSTS_MAX);
         tokio::time::advance(REPORT_PERIOD).await;

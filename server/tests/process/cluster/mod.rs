@@ -2,6 +2,7 @@
 //! is verified afterwards.
 
 mod automatic;
+mod changes;
 mod corruption;
 mod disk_faults;
 mod downgrade;
@@ -10,9 +11,11 @@ mod growth;
 mod kills;
 mod leadership;
 mod learner;
+mod lease_ttl;
 mod leases;
 mod load;
 mod log_memory;
+mod policies;
 mod reclaim;
 mod removal;
 #[cfg(target_os = "linux")]

@@ -61,7 +61,7 @@ pub(super) fn delay(node: &Node, wal_millis: u64, store_millis: u64) {
     std::fs::write(node.test_dir.directory.join("slowdisk.delays"), format!("{wal_millis} {store_millis}")).unwrap();
 }
 
-fn as_go_client<T>(message: T) -> Request<T> {
+pub(super) fn as_go_client<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert("client-api-version", "3.7".parse().unwrap());
     request
