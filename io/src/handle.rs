@@ -334,6 +334,12 @@ impl DriverHandle {
         self.shutdown.close();
     }
 
+    /// Whether [`Self::begin_shutdown`] was called.
+    #[must_use]
+    pub fn is_shutting_down(&self) -> bool {
+        self.shutdown.is_closed()
+    }
+
     /// Waits until [`Self::begin_shutdown`] is called or the driver exits.
     pub async fn shutting_down(&self) {
         tokio::select! {

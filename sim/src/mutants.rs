@@ -183,7 +183,8 @@ mod with {
     ];
 
     /// Mutants that need several members to show, plus single-member mutants that show differently in a cluster.
-    const CLUSTER_MUTANTS: [(Mutant, &str); 44] = [
+    const CLUSTER_MUTANTS: [(Mutant, &str); 45] = [
+        (Mutant::Io(io::Mutant::CompareOnlyTxnLocal), "a transaction with only compares reads the local state"),
         (Mutant::Io(io::Mutant::StreamContinuesOverGap), "an append that follows a gap is encoded as a continuation"),
         (Mutant::Core(core::Mutant::RefusedPeerNotRedialed), "a peer stream is given up after a refused redial"),
         (Mutant::Io(io::Mutant::GetUnchecked), "a lookup does not verify the row's checksum"),

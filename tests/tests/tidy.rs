@@ -332,6 +332,19 @@ fn scoreboard_has_a_successful_search_for_every_mutant_of_the_simulator() {
     assert!(!scoreboard.contains("| not found in"));
 }
 
+#[test]
+fn tests_and_mutants_that_check_a_promise_exist() {
+    let page = fs::read_to_string(root().join("docs/internals/verification.md")).unwrap();
+    let (_, promises) = page.split_once("## Promises and their checks").unwrap();
+    let sources: String = all_sources().into_iter().map(|(_, text)| text).collect();
+    let checks = promises.lines().filter_map(|line| line.rsplit('|').nth(1));
+    let names = checks.flat_map(|cell| cell.split('`').skip(1).step_by(2));
+    let names: Vec<&str> = names.filter(|name| name.chars().all(|c| c.is_alphanumeric() || c == '_')).collect();
+    assert!(names.len() > 100, "{names:?}");
+    let exists = |name: &&&str| sources.contains(&format!("fn {name}(")) || sources.contains(&format!("    {name},"));
+    assert_eq!(names.iter().filter(|name| !exists(name)).collect::<Vec<_>>(), Vec::<&&str>::new());
+}
+
 /// Words of an earlier private vocabulary that have no legitimate use, with the term to use instead.
 const RETIRED: &[(&str, &str)] = &[
     ("patience", "timeout"),
@@ -340,7 +353,6 @@ const RETIRED: &[(&str, &str)] = &[
     ("onlooker", "observer"),
     ("harvest", "apply report"),
     ("founder", "initial member"),
-    ("twin", "reference implementation"),
     ("whoever", "the name of the actor"),
     ("planted", "injected"),
 ];

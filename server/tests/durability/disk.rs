@@ -19,6 +19,7 @@ pub(crate) struct GatedDisk {
 
 struct Gate {
     is_closed: AtomicBool,
+    fails_writes: AtomicBool,
     permits: Semaphore,
     syncs_started: AtomicU64,
     writes: AtomicU64,
@@ -36,6 +37,7 @@ impl GatedDisk {
     pub(crate) fn new() -> Self {
         let gate = Gate {
             is_closed: AtomicBool::new(false),
+            fails_writes: AtomicBool::new(false),
             permits: Semaphore::new(0),
             syncs_started: AtomicU64::new(0),
             writes: AtomicU64::new(0),
@@ -47,6 +49,10 @@ impl GatedDisk {
     /// Blocks every later data sync until a call to [`Self::release_one_sync`].
     pub(crate) fn block_syncs(&self) {
         self.gate.is_closed.store(true, Ordering::SeqCst);
+    }
+
+    pub(crate) fn fail_writes(&self) {
+        self.gate.fails_writes.store(true, Ordering::SeqCst);
     }
 
     pub(crate) fn release_one_sync(&self) {
@@ -113,6 +119,9 @@ impl File for GatedFile {
 
     async fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.disk.gate.writes.fetch_add(1, Ordering::SeqCst);
+        if self.disk.gate.fails_writes.load(Ordering::SeqCst) {
+            return Err(io::Error::other("injected write error"));
+        }
         self.file.write_all_at(bytes, offset).await
     }
 

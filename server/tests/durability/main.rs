@@ -7,6 +7,7 @@
 
 mod disk;
 mod member;
+mod promises;
 mod stopping;
 
 use std::time::Duration;
@@ -235,4 +236,15 @@ async fn compaction_of_a_large_store_skips_the_hash_unless_it_is_checked() {
         storage.store.scan(ScanRange::all(Bucket::Key), &mut count).unwrap();
         assert_eq!((node.member.store().compaction_hash(4).is_some(), rows), (has_hash, 1));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_wal_write_stops_the_member() {
+    let storage = Storage::new();
+    let node = storage.start().await;
+    settle().await;
+    storage.disk.fail_writes();
+    let status = node.put(value(0)).await.unwrap().expect_err("its WAL write failed");
+    assert_eq!(status.message(), "etcdserver: server stopped");
+    assert!(matches!(node.driver.await.unwrap(), Err(Fault::Disk { .. })));
 }

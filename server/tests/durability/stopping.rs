@@ -20,6 +20,7 @@ use detcd_member::compose::{Assembled, Dependencies, assemble, lease_settings};
 use detcd_services::config::{self, Config, Request};
 use detcd_services::lease::Leases;
 use detcd_services::peers::forward::NoMembers;
+use detcd_services::peers::renewals::Lane;
 use detcd_services::request::caller::Caller;
 use tokio::time::timeout;
 
@@ -59,8 +60,9 @@ async fn lease_requests_fail_promptly_after_driver_is_dropped() {
     let directory = tempfile::tempdir().unwrap();
     let Assembled { driver, member, .. } = assemble_member(&config(directory.path())).await;
     let (task_member, lease) = (member.clone(), LeaseId(7));
-    let pending_renewal =
-        tokio::spawn(async move { Leases::new(&task_member).renew(&Caller::MEMBER, &[lease], &mut [None]).await });
+    let pending_renewal = tokio::spawn(async move {
+        Leases::new(&task_member).renew(&Caller::MEMBER, &[lease], &mut Lane::Confirm).await.map(drop)
+    });
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert!(!pending_renewal.is_finished(), "the renewal should wait for a leader");
     drop(driver);
@@ -68,9 +70,10 @@ async fn lease_requests_fail_promptly_after_driver_is_dropped() {
     assert!(short_timeout < member.limits().timeout);
     let results = [
         timeout(short_timeout, pending_renewal).await.expect("timed out").unwrap(),
-        timeout(short_timeout, Leases::new(&member).renew(&Caller::MEMBER, &[lease], &mut [None]))
+        timeout(short_timeout, Leases::new(&member).renew(&Caller::MEMBER, &[lease], &mut Lane::Confirm))
             .await
-            .expect("timed out"),
+            .expect("timed out")
+            .map(drop),
         timeout(short_timeout, Leases::new(&member).lease_time_to_live(&Caller::MEMBER, lease, true))
             .await
             .expect("timed out")

@@ -11,6 +11,7 @@ pub mod bounds;
 pub mod compactions;
 pub mod consensus;
 pub mod durability;
+pub(crate) mod histories;
 pub mod kv_history;
 pub mod latency;
 pub mod lease;
@@ -23,6 +24,7 @@ pub mod model;
 pub mod permissions;
 pub mod progress;
 pub mod quiet_period;
+pub(crate) mod quorum_check;
 pub mod quota;
 pub(crate) mod recovered_writes;
 pub(crate) mod renewals;
@@ -64,13 +66,14 @@ pub enum Invariant {
     Latency,
     /// Watchers receive every event exactly once, in order, and nothing else.
     Watch,
-    /// A former lock holder cannot write under the lock once a later holder has.
+    /// A lock has one holder at a time, and a former holder cannot write under it once a later holder has.
     Lock,
     /// A request is served exactly when its user has the required permissions.
     Rights,
     /// A corruption check reports the member with inconsistent data, and no other.
     Corruption,
-    /// Automatic membership never starts a second cluster or reuses an ID, and changes members only for a reason.
+    /// No membership change risks the quorum. Automatic membership never starts a second cluster or reuses an ID, and
+    /// changes members only for a reason.
     Membership,
     /// No assertion fails.
     Assertion,

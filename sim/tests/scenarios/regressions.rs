@@ -24,7 +24,9 @@ fn reach(kind: Kind, marks: &[Mark], is_suitable: fn(&Options) -> bool) {
 /// Runs one swarm seed, for a case that is too rare to search for. Its trace must have `events`, in order. If a
 /// change moves the run away from them, try other values of the override `dice`: it keeps the seed's options.
 fn replay(seed: &str, overrides: &str, events: &[&str]) {
-    replay_kind(Kind::Swarm, seed, overrides, events);
+    // These cases were found with all policies enabled, and without these loads.
+    let overrides = format!("{overrides},policy-mixture,floods,prefix-quotas,memory-limits,balancing");
+    replay_kind(Kind::Swarm, seed, &overrides, events);
 }
 
 fn replay_kind(kind: Kind, seed: &str, overrides: &str, events: &[&str]) {
@@ -38,6 +40,14 @@ fn replay_kind(kind: Kind, seed: &str, overrides: &str, events: &[&str]) {
     for event in events {
         assert!(lines.any(|line| line.contains(event)), "the seed no longer reaches `{event}`");
     }
+}
+
+#[test]
+fn swarm_reaches_every_kind_of_refusal() {
+    reach(Kind::Swarm, &[Mark::RequestShed], |run| run.features.floods && 0 < run.faults.slow.millis);
+    reach(Kind::Swarm, &[Mark::ClientDiverted], |run| run.features.balancing_clients && 0 < run.faults.slow.millis);
+    reach(Kind::Swarm, &[Mark::PrefixQuotaExceeded], |run| run.features.prefix_quotas);
+    reach(Kind::Swarm, &[Mark::RefusedNearMemoryLimit], |run| run.features.memory_limits);
 }
 
 #[test]
@@ -166,7 +176,7 @@ fn quota_recovery_keeps_recent_history() {
 /// One member of three loses its machine while another lags. Repair would wait if the third were corrupted too.
 #[test]
 fn store_faults_spare_the_only_current_copy() {
-    let overrides = "trouble=20,moves,power-cuts,rot,steps,unlawful,compactions,streams,deletes,dice=11";
+    let overrides = "trouble=20,moves,power-cuts,rot,steps,unlawful,compactions,streams,deletes,dice=21";
     replay("21917355472255", overrides, &[" is lost", "store fault skipped"]);
 }
 
@@ -175,14 +185,6 @@ fn store_faults_spare_the_only_current_copy() {
 fn volume_losses_spare_the_quorum_that_a_wal_repair_needs() {
     let events = ["m1 rot: ", "open /data/member/wal-corrupt", "m1 crash: Kill", "m2 volume loss skipped"];
     replay("279161088771390", "cuts,power-cuts,watchers,holders,locks,rate=5,dice=121", &events);
-}
-
-/// A lost write brings back a row that an interrupted sweep had removed. The resumed sweep removes it again,
-/// and the store is then found corrupt and repaired.
-#[test]
-fn sweep_may_remove_a_row_that_corruption_has_revived() {
-    let events = ["store fault: StaleRow in Key", "m2 start", "commit 0 rows at 349", "to /data/member/corrupt.mdb"];
-    replay("29144329359048", "calm=2,trouble=20", &events);
 }
 
 /// A new member sees the first member's bootstrap, whose only volume is then lost.

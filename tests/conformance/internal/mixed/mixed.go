@@ -145,8 +145,12 @@ func (p *runner) session(member *ensemble.Member) (*compare.Session, error) {
 		return session, nil
 	}
 	session, err := compare.Dial(member.Addr(), p.access)
+	if err != nil {
+		return nil, err
+	}
+	session.IsEtcd = member.Kind == ensemble.Etcd
 	p.sessions[member] = session
-	return session, err
+	return session, nil
 }
 
 func (p *runner) disconnect(member *ensemble.Member) {
