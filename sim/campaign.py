@@ -32,6 +32,7 @@ SCENARIOS = {
     "overload": ("overload_costs", "OVERLOAD"),
     "backup": ("backup_keeps", "BACKUPS"),
     "recovery": ("recovery_loses", "RECOVERIES"),
+    "twin": ("drawn_situations", "TWINS"),
 }
 # The tests that inject their own mutants.
 SCRIPTED = Path(__file__).with_name("scripted-mutants.txt").read_text().split()

@@ -10,16 +10,48 @@ use pb::kv_server::Kv as _;
 use pb::watch_request::RequestUnion;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request, Response, Status};
 
-use super::local_client::LocalClient;
+use super::local_client::{LocalClient, Services};
 use crate::record::leases::now;
 
-const ATTEMPTS: usize = 100;
-const BACKOFF: Duration = Duration::from_millis(25);
+/// The Go client's default.
+pub(crate) const GO_ATTEMPTS: usize = 100;
+pub(super) const BACKOFF: Duration = Duration::from_millis(25);
 const WATCH_BACKOFF_MAX: Duration = Duration::from_millis(100);
 
+/// The error with which a sick member sends a client elsewhere.
+pub(super) const DIVERTED: &str = "there is no connection available";
+
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Decides which errors are safe to retry.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Effect {
+    Read,
+    Write,
+}
+
+/// What a member learns about a Go client from each of its requests.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct GoHead {
+    pub(crate) address: SocketAddr,
+    pub(crate) deadline: Option<Duration>,
+}
+
+impl GoHead {
+    pub(super) fn add_to<T>(self, request: &mut Request<T>) {
+        request.metadata_mut().insert("client-api-version", "3.7".parse().expect("ASCII"));
+        request.extensions_mut().insert(self.address);
+        if let Some(deadline) = self.deadline {
+            request.set_timeout(deadline);
+        }
+    }
+}
+
 pub(crate) struct BalancedClient {
+    /// The attempts at a unary request. `None` is a plain gRPC client, which neither retries nor says that it would.
+    pub(crate) go_attempts: Option<usize>,
     pub(crate) address: SocketAddr,
     pub(crate) endpoints: Vec<LocalClient>,
     /// Whether the member at this position delays this client's handshake.
@@ -34,35 +66,72 @@ impl BalancedClient {
         let mut order = (1..=self.endpoints.len()).map(|step| (*position + step) % self.endpoints.len());
         *position = order.find(|at| self.endpoints[*at].is_open() && !(self.is_connecting)(*at)).unwrap_or(0);
         let mut head = Request::new(());
-        head.metadata_mut().insert("client-api-version", "3.7".parse().expect("ASCII"));
+        if self.go_attempts.is_some() {
+            head.metadata_mut().insert("client-api-version", "3.7".parse().expect("ASCII"));
+        }
         head.extensions_mut().insert(self.address);
         head.extensions_mut().insert(Reconnect::default());
         (self.endpoints[*position].clone(), head)
     }
 
+    /// The Go client waits for a connection before each attempt. A plain client fails at once.
+    pub(crate) async fn wait_until_ready(&self) {
+        while self.go_attempts.is_some() && !self.endpoints.iter().any(LocalClient::is_open) {
+            sleep(RECONNECT_INTERVAL).await;
+        }
+    }
+
     /// Sends a put, or else a linearizable get. Returns the revision.
     pub(crate) async fn call(&self, put: Option<pb::PutRequest>, limit: Duration) -> Result<i64, Status> {
-        let deadline = now() + limit;
-        for attempt in 0..ATTEMPTS {
-            if 0 < attempt && attempt % (self.endpoints.len() / 2 + 1) == 0 {
-                sleep(BACKOFF).await;
-            }
-            let ((member, mut head), left) = (self.pick(), deadline.saturating_sub(now()));
-            head.set_timeout(left);
-            let (is_read, put) = (put.is_none(), put.clone());
-            let response = member.call(|services| async move {
+        let effect = if put.is_some() { Effect::Write } else { Effect::Read };
+        let header = self.unary(effect, Some(limit), |services, head| {
+            let put = put.clone();
+            async move {
                 let get = pb::RangeRequest { key: "k".into(), ..Default::default() };
                 Ok(match put {
                     Some(put) => services.kv.put(head.map(|()| put)).await?.map(|response| response.header),
                     None => services.kv.range(head.map(|()| get)).await?.map(|response| response.header),
                 })
-            });
-            match timeout(left, response).await.map_err(|_| Status::deadline_exceeded("the client's deadline"))? {
-                Err(status) if is_retried(&status, is_read) => {}
-                result => return result.map(|header| header.unwrap_or_default().revision),
             }
-        }
-        Err(Status::unavailable("no attempt is left"))
+        });
+        Ok(header.await?.unwrap_or_default().revision)
+    }
+
+    /// Makes a request, with its retries, within `limit`. `send` makes one attempt with the head that it gets.
+    pub(crate) async fn unary<T, F>(
+        &self,
+        effect: Effect,
+        limit: Option<Duration>,
+        send: impl Fn(Arc<Services>, Request<()>) -> F,
+    ) -> Result<T, Status>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<Response<T>, Status>> + Send + 'static,
+    {
+        let deadline = limit.map(|limit| now() + limit);
+        let attempts = async {
+            for attempt in 0..self.go_attempts.unwrap_or(1) {
+                if 0 < attempt && attempt % (self.endpoints.len() / 2 + 1) == 0 {
+                    sleep(BACKOFF).await;
+                }
+                self.wait_until_ready().await;
+                let (member, mut head) = self.pick();
+                if let Some(deadline) = deadline {
+                    head.set_timeout(deadline.saturating_sub(now()));
+                }
+                match member.call(|services| send(services, head)).await {
+                    Err(status) if self.go_attempts.is_some() && is_retried(&status, effect) => {
+                        if Some(attempt + 1) == self.go_attempts {
+                            return Err(Status::unavailable(format!("no attempt is left: {}", status.message())));
+                        }
+                    }
+                    result => return result,
+                }
+            }
+            unreachable!("the last attempt returns")
+        };
+        let Some(limit) = limit else { return attempts.await };
+        timeout(limit, attempts).await.map_err(|_| Status::deadline_exceeded("the client's deadline"))?
     }
 
     /// Watches all keys for good, and adds the arrival time of each revision from 2 on.
@@ -92,10 +161,10 @@ impl BalancedClient {
     }
 }
 
-fn is_retried(status: &Status, is_read: bool) -> bool {
+fn is_retried(status: &Status, effect: Effect) -> bool {
     match status.code() {
         Code::DeadlineExceeded | Code::Cancelled => true,
-        Code::Unavailable => is_read || status.message() == "there is no connection available",
+        Code::Unavailable => effect == Effect::Read || status.message() == DIVERTED,
         _ => false,
     }
 }

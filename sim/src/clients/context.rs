@@ -1,10 +1,12 @@
 //! State shared by all clients of a run: options, endpoints, and the records of responses that the oracles check.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use tonic::Status;
 
+use super::balanced::GoHead;
 use super::error_outcome;
 use super::link::{Endpoints, Link};
 use crate::clients::users::Users;
@@ -84,6 +86,14 @@ impl ClientContext {
     #[must_use]
     pub fn link_for_client(&self, client: u64) -> Link {
         self.endpoints.link_for_client(client, self.options.kind)
+    }
+
+    /// In a run with balancing clients, makes every second one balance. Each has an address of its own in `subnet`.
+    pub(super) fn with_habits(&self, link: Link, subnet: u8, client: u64) -> Link {
+        if !self.options.features.balancing_clients || !client.is_multiple_of(2) {
+            return link;
+        }
+        link.balancing(GoHead { address: SocketAddr::from(([10, 0, subnet, client as u8], 1)), deadline: None })
     }
 
     /// The run's users, if it uses authentication.

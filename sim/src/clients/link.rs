@@ -30,8 +30,9 @@ use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 
+use super::balanced::GoHead;
 use super::identity::{Identity, Login, RETRY_DELAY, Recovery};
 use super::proxy;
 use crate::clients::local_client::{LocalClient, LocalStream};
@@ -107,6 +108,8 @@ pub struct RoundRobin<W> {
     /// Index of the member that the last request went to.
     last_used: AtomicUsize,
     identity: Identity,
+    /// Set for a client that balances: it moves to the next member after every request.
+    go_head: Option<GoHead>,
 }
 
 /// A request in flight. Dropping it advances to the next member, unless the request succeeded.
@@ -122,7 +125,16 @@ impl<W> RoundRobin<W> {
             current: AtomicUsize::new(first),
             last_used: AtomicUsize::new(0),
             identity: Identity::Anonymous,
+            go_head: None,
         }
+    }
+
+    fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = self.identity.with_credentials(message);
+        if let Some(head) = self.go_head {
+            head.add_to(&mut request);
+        }
+        request
     }
 
     fn endpoint(&self) -> &W {
@@ -146,6 +158,7 @@ impl<W: Clone> Clone for RoundRobin<W> {
     fn clone(&self) -> Self {
         Self {
             identity: self.identity.clone(),
+            go_head: self.go_head,
             ..Self::new(self.endpoints.clone(), self.current.load(Ordering::Relaxed))
         }
     }
@@ -153,7 +166,7 @@ impl<W: Clone> Clone for RoundRobin<W> {
 
 impl<W> Drop for FailoverGuard<'_, W> {
     fn drop(&mut self) {
-        if !self.succeeded {
+        if !self.succeeded || self.round_robin.go_head.is_some() {
             self.round_robin.advance();
         }
     }
@@ -200,7 +213,7 @@ macro_rules! call_unary {
                 )
             }),
             Self::Local(clients) => with_failover!(clients, {
-                let request = clients.identity.with_credentials($request.clone());
+                let request = clients.request($request.clone());
                 async |client: &LocalClient| {
                     client.call(|services| async move { services.$service.$name(request).await }).await
                 }
@@ -275,7 +288,7 @@ impl Link {
             Self::Local(clients) if request.serializable && clients.endpoint().proxy.is_some() => with_auth_retry!(
                 self,
                 with_failover!(clients, {
-                    let request = clients.identity.with_credentials(request.clone());
+                    let request = clients.request(request.clone());
                     async |client: &LocalClient| {
                         Box::pin(proxy::range(client.proxy.as_ref().expect("every member has a proxy"), request)).await
                     }
@@ -314,6 +327,17 @@ impl Link {
             Self::Local(clients) => clients.identity = identity,
         }
         self
+    }
+
+    /// Makes an in-process link balance its requests, and present itself as etcd's Go client.
+    pub(crate) fn balancing(mut self, head: GoHead) -> Self {
+        let Self::Local(clients) = &mut self else { unreachable!("only in-process clients balance") };
+        clients.go_head = Some(head);
+        self
+    }
+
+    pub(super) const fn is_balancing(&self) -> bool {
+        matches!(self, Self::Local(clients) if clients.go_head.is_some())
     }
 
     /// The index of the Raft log entry that issued the client's token, if it has one.
@@ -411,7 +435,7 @@ impl Link {
             }
             Self::Local(clients) => {
                 let stream = with_failover!(clients, {
-                    let request = clients.identity.with_credentials(request.clone());
+                    let request = clients.request(request.clone());
                     async |client: &LocalClient| {
                         client.call(|services| async move { services.kv.range_stream(request).await }).await
                     }
@@ -439,7 +463,7 @@ impl Link {
             }
             Self::Local(clients) => {
                 let stream = with_failover!(clients, {
-                    let request = clients.identity.with_credentials(*request);
+                    let request = clients.request(*request);
                     async |client: &LocalClient| {
                         client.call(|services| async move { services.maintenance.snapshot(request).await }).await
                     }
@@ -473,7 +497,7 @@ impl Link {
             Self::Local(clients) => {
                 with_failover!(clients, {
                     let requests = Streaming::from_stream(Box::pin(tokio_stream::iter([Ok(request)])));
-                    let requests = clients.identity.with_credentials(requests);
+                    let requests = clients.request(requests);
                     let caller = proxy::caller(&requests);
                     let call = move |services: Arc<crate::clients::local_client::Services>| async move {
                         let mut responses = services.lease.lease_keep_alive(requests).await?.into_inner();
@@ -518,7 +542,7 @@ impl Link {
                 clients
                     .last_used
                     .store(clients.current.load(Ordering::Relaxed) % clients.endpoints.len(), Ordering::Relaxed);
-                let requests = clients.identity.with_credentials(requests);
+                let requests = clients.request(requests);
                 match &clients.endpoint().proxy {
                     Some(proxy) => Ok(WatchStream::Proxied(proxy::watch(proxy, requests))),
                     None => clients.endpoint().watch(requests, capacity).map(WatchStream::Local),

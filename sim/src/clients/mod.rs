@@ -6,6 +6,7 @@
 pub mod administrator;
 pub(crate) mod balanced;
 pub mod context;
+mod flood;
 pub mod identity;
 mod invalid_requests;
 pub(crate) mod keep_alive;
@@ -15,6 +16,7 @@ pub mod link;
 pub mod lister;
 pub mod local_client;
 pub mod locker;
+mod prefix_quota;
 mod proxy;
 pub mod quota;
 pub mod read_gate;
@@ -33,6 +35,7 @@ use detcd_proto::etcdserverpb as pb;
 use madsim::time::Instant;
 use tonic::{Code, Status};
 
+use self::balanced::{BACKOFF, DIVERTED, GO_ATTEMPTS};
 use self::context::ClientContext;
 use self::link::{Link, should_fail_over};
 use self::workload::Workload;
@@ -66,7 +69,8 @@ impl Client {
     pub fn new(id: u64, context: &Arc<ClientContext>) -> Self {
         let mut rng = Entropy::seeded(context.client_seed(id));
         let workload = Workload::new(id, rng.draw(0, u64::MAX), &context.options.load);
-        Self { id, link: context.link_for_client(id), workload, rng, context: Arc::clone(context) }
+        let link = context.with_habits(context.link_for_client(id), 1, id);
+        Self { id, link, workload, rng, context: Arc::clone(context) }
     }
 
     #[must_use]
@@ -107,16 +111,21 @@ impl Client {
         } else {
             Duration::from_millis(self.context.options.load.timeout_millis)
         };
+        let timeout_text = if cancels_early { CANCELLED } else { NO_RESPONSE };
+        self.perform(op, timeout, timeout_text).await;
+    }
+
+    /// Sends and records one operation. Without a response in time, it is recorded with `timeout_text`.
+    async fn perform(&mut self, op: KvRequest, timeout: Duration, timeout_text: &str) {
         let invoked = self.context.recorder.begin();
         let id = self.id;
         self.context.trace.log_values(&[id, invoked, op.digest()], || format!("client {id} asks {invoked}: {op:?}"));
         self.context.trace.record_event(|| TraceEvent::Invoked { client: id, invoked, text: op.summary() });
-        let result = tokio::time::timeout(timeout, self.send(&op)).await;
+        let result = tokio::time::timeout(timeout, self.send_until_served(&op)).await;
         let outcome = match result {
             Ok(Ok(response)) => Outcome::Success(response),
             Ok(Err(status)) => self.context.error_outcome(&status),
-            Err(_) if cancels_early => Outcome::Uncertain(CANCELLED.to_owned()),
-            Err(_) => Outcome::Uncertain(NO_RESPONSE.to_owned()),
+            Err(_) => Outcome::Uncertain(timeout_text.to_owned()),
         };
         self.context
             .trace
@@ -124,6 +133,21 @@ impl Client {
         self.context.trace.record_event(|| TraceEvent::Completed { invoked, text: outcome.summary() });
         self.workload.observe(&op, &outcome);
         self.context.recorder.end(id, self.link.member(), op, invoked, outcome);
+    }
+
+    /// Repeats a diverted request, even a write, as etcd's Go client does. If a member diverts a write that it has
+    /// proposed, the oracles see that write twice.
+    async fn send_until_served(&self, op: &KvRequest) -> Result<KvResponse, Status> {
+        for attempt in 1..GO_ATTEMPTS {
+            match self.send(op).await {
+                Err(status) if status.message() == DIVERTED && self.link.is_balancing() => {}
+                result => return result,
+            }
+            if attempt % self.link.member_count() == 0 {
+                tokio::time::sleep(BACKOFF).await;
+            }
+        }
+        self.send(op).await
     }
 
     async fn send(&self, op: &KvRequest) -> Result<KvResponse, Status> {
@@ -159,7 +183,7 @@ impl Client {
 
 fn error_outcome(status: &Status) -> Outcome {
     let text = status.message().to_owned();
-    if should_fail_over(status) || is_auth_error(&text) {
+    if should_fail_over(status) || text == DIVERTED || is_auth_error(&text) {
         return Outcome::Refused(text);
     }
     match status.code() {

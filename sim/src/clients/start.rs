@@ -66,6 +66,12 @@ impl Clients {
             spawn_on_node(&format!("locker {id}"), 10, index + 1, Locker::new(id, context).run())
         };
         workers.extend((0..options.lock_clients).map(locker));
+        if options.features.floods {
+            workers.push(spawn_on_node("flood", 11, 1, super::flood::run(Arc::clone(context))));
+        }
+        if options.features.prefix_quotas {
+            workers.push(spawn_on_node("prefix quota", 12, 1, super::prefix_quota::run(Arc::clone(context))));
+        }
         Self { context: Arc::clone(context), workers, watchers }
     }
 

@@ -124,7 +124,7 @@ impl Watcher {
         let page = context.options.watch.page_size.filter(|_| client.is_multiple_of(2));
         Self {
             client,
-            link: context.link(),
+            link: context.with_habits(context.link(), 3, client),
             lister: page.map(|page| Lister::new(client, page, context)),
             keys: Keys::from_load(&context.options.load),
             rng: rng_for(context.client_seed(client), "watche"),
@@ -320,6 +320,8 @@ impl Watcher {
                 return count > 0;
             }
             match tokio::time::timeout(IDLE_TIMEOUT, stream.responses.message()).await {
+                // A refusal does not say which watcher it is for, so all of them move to another stream.
+                Ok(Ok(Some(response))) if self.is_refused_for_memory(&response) => return false,
                 Ok(Ok(Some(response))) => {
                     is_fragment = response.fragment;
                     self.on_response(&response);
@@ -407,6 +409,10 @@ impl Watcher {
             };
             TraceEvent::Note(format!("watcher {}, {} {description}, at {revision}", self.client, response.watch_id))
         });
+    }
+
+    fn is_refused_for_memory(&self, response: &pb::WatchResponse) -> bool {
+        self.context.options.features.memory_limits && response.cancel_reason.contains("memory")
     }
 
     /// Records a response.

@@ -206,13 +206,7 @@ impl Run {
     }
 
     pub(super) fn client(&self, host: u8, slots: Vec<usize>) -> Arc<BalancedClient> {
-        let (address, net) = (SocketAddr::from(([10, 9, 0, host], 1)), self.cluster.net.clone());
-        let endpoints = slots.iter().map(|slot| self.cluster.worlds[*slot].endpoints().local_client.clone()).collect();
-        let is_connecting = Box::new(move |position: usize| {
-            net.server_at(slots[position])
-                .is_some_and(|(member, _)| !member.diverter().handshake_delay(address.ip()).is_zero())
-        });
-        Arc::new(BalancedClient { address, endpoints, is_connecting, position: Mutex::new(host.into()) })
+        Arc::new(self.cluster.balanced_client(SocketAddr::from(([10, 9, 0, host], 1)), slots))
     }
 
     fn members(&self) -> impl Iterator<Item = ServerContext<SimBackend>> {

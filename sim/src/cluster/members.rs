@@ -1,9 +1,10 @@
 //! Manages the members of a simulated cluster: starts them, injects and heals faults, waits for convergence and stops
 //! them.
 
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use detcd_core::ids::MemberId;
@@ -15,10 +16,11 @@ use super::leader_mover::LeaderMover;
 use super::operator::Operator;
 use super::orchestrator::Orchestrator;
 use super::partitions::{Blackouts, Partitions};
-use super::store_faults;
+use super::{memory_limits, store_faults};
 use crate::check::consensus::ConsensusLedger;
 use crate::check::quiet_period::QuietPeriod;
 use crate::check::{Invariant, Violation};
+use crate::clients::balanced::{BalancedClient, GO_ATTEMPTS};
 use crate::clients::context::ClientContext;
 use crate::clients::read_gate::ReadGates;
 use crate::clients::start::spawn_on_node;
@@ -108,6 +110,23 @@ impl Cluster {
     /// Creates the operator that changes the membership.
     pub(super) fn operator(&self, context: &ClientContext) -> Operator {
         Operator::new(context, self.net.clone(), &self.worlds)
+    }
+
+    /// Creates a Go client with the default settings, whose endpoints are the members at `slots`.
+    pub(super) fn balanced_client(&self, address: SocketAddr, slots: Vec<usize>) -> BalancedClient {
+        let endpoints = slots.iter().map(|slot| self.worlds[*slot].endpoints().local_client.clone()).collect();
+        let net = self.net.clone();
+        let is_connecting = Box::new(move |position: usize| {
+            net.server_at(slots[position])
+                .is_some_and(|(member, _)| !member.diverter().handshake_delay(address.ip()).is_zero())
+        });
+        // Clients begin their round robin at different endpoints.
+        let first_position = match address.ip() {
+            IpAddr::V4(ip) => ip.octets()[3].into(),
+            IpAddr::V6(_) => 0,
+        };
+        let position = Mutex::new(first_position);
+        BalancedClient { go_attempts: Some(GO_ATTEMPTS), address, endpoints, is_connecting, position }
     }
 
     /// Clears the faults of all machines.
@@ -280,6 +299,9 @@ impl Members for Cluster {
         let machines: Vec<Machine> = self.worlds.iter().map(|world| world.machine().clone()).collect();
         if options.cluster.store_fault_millis > 0 {
             tokio::spawn(store_faults::run(options.clone(), machines.clone(), deadline));
+        }
+        if options.features.memory_limits {
+            tokio::spawn(memory_limits::run(options.seed, deadline));
         }
         let blackouts = tokio::spawn(Blackouts::new(options, machines).run(deadline));
         let run_faults = |mut world: World, slot: usize| {

@@ -318,3 +318,31 @@ impl Frozen for SimFrozen {
 const fn is_history_scan(slice: &ScanRange<'_>) -> bool {
     matches!((slice.bucket, slice.start, slice.end), (Bucket::Key, Bound::Included(_), Bound::Excluded(_)))
 }
+
+#[cfg(test)]
+mod tests {
+    use detcd_core::ids::Revision;
+    use detcd_io::store::buckets::RevisionKey;
+
+    use super::*;
+
+    fn sweep_of_one_row() -> Batch {
+        Batch { compacted_rows: vec![RevisionKey::put(Revision { main: 2, sub: 0 })], ..Batch::default() }
+    }
+
+    /// A lost write brings back a row that an interrupted sweep had removed, and the resumed sweep removes it again.
+    #[test]
+    fn sweep_may_remove_a_row_that_corruption_has_revived() {
+        let sweep = sweep_of_one_row();
+        let revived_rows = BTreeSet::from([Bytes::copy_from_slice(sweep.compacted_rows[0].as_slice())]);
+        let mut tables = Tables::new();
+        apply_batch(&mut tables, &sweep, &revived_rows);
+        assert!(tables[&Bucket::Key].is_empty());
+    }
+
+    #[test]
+    #[should_panic(expected = "removed a row that does not exist")]
+    fn sweep_must_not_remove_another_missing_row() {
+        apply_batch(&mut Tables::new(), &sweep_of_one_row(), &BTreeSet::new());
+    }
+}

@@ -7,6 +7,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use detcd_core::policy::{Policies, Policy};
 use detcd_io::boot::execute::{BootConfig, BootError};
 use detcd_io::boot::machine::Machine as Hardware;
 use detcd_io::boot::refusal::StartRefusal;
@@ -111,6 +112,11 @@ pub(crate) fn with_sim_settings(mut config: Config, options: &Options, index: us
         let micros = config.raft.heartbeat.as_micros() as u64;
         config.raft.heartbeat = Duration::from_micros(micros * rng.draw(1_000 - drift, 1_000 + drift) / 1_000);
     }
+    if options.cluster.mixes_policies {
+        let mut rng = rng_for(options.seed ^ index as u64, "disabled");
+        let disabled = Policy::ALL.into_iter().filter(|_| chance(&mut rng, 500));
+        config.policies = disabled.fold(Policies::ALL_ENABLED, Policies::without);
+    }
     config.watch.progress_interval = Duration::from_millis(watch_load.progress_millis);
     if let Some(users) = options.users() {
         config.auth.token_ttl = Duration::from_secs(users.token_seconds);
@@ -142,6 +148,8 @@ pub struct World {
     channels: Channels,
     state: State,
     pub(crate) desired_state: DesiredState,
+    /// Whether a forcing has removed this member, which the consensus ledger does not record.
+    pub(crate) is_forced_out: bool,
     /// Records lease operations and the member's state changes that affect leases.
     pub leases: LeaseRecorder,
     /// Replaces the lease settings, for a scenario with a lease oracle of its own.
@@ -213,6 +221,7 @@ impl World {
             channels: Channels { event_rx, event_tx, command_rx, command_tx },
             state: State::Down,
             desired_state: if is_idle { DesiredState::Idle } else { DesiredState::Running },
+            is_forced_out: false,
             leases: LeaseRecorder::default(),
             lease_settings: None,
             violation: None,
@@ -417,6 +426,11 @@ impl World {
                 self.on_exited(None);
                 return self.start_after(None);
             }
+            MemberEvent::Reloading => {
+                assert!(self.options.features.memory_limits, "a member with ample memory restarted for a snapshot");
+                self.on_exited(None);
+                return self.start_after(None);
+            }
             MemberEvent::Restarting { corruption } => {
                 let violation = match &corruption {
                     Some(fault) => self.check_fault(fault),
@@ -479,7 +493,7 @@ impl World {
             let message = "the only member exited as if it had been removed".to_owned();
             return Some(Violation::new(Invariant::Recovery, message));
         };
-        if !node_config.ledger.is_removed(node_config.net.id_at(node_config.slot)) {
+        if !self.is_forced_out && !node_config.ledger.is_removed(node_config.net.id_at(node_config.slot)) {
             let message = "a member exited as removed, but was never removed".to_owned();
             return Some(Violation::new(Invariant::Consensus, message));
         }

@@ -192,6 +192,8 @@ pub struct History {
     pub operations: Vec<Operation>,
     /// Lease grants and revokes, in completion order.
     pub lease_writes: Vec<LeaseWrite>,
+    /// The times at which clients held the lock, in the order of release.
+    pub lock_holds: Vec<LockHold>,
     /// Store size measurements, in order.
     pub sizes: Vec<SizeSample>,
     /// Revisions of the members' periodic auto-compactions, set once the log has been read. Their timing is not
@@ -206,6 +208,15 @@ pub struct History {
     /// Send time of each in-flight operation, by event number.
     sent: BTreeMap<u64, Duration>,
     events: u64,
+}
+
+/// A client held the lock from the response that granted it until the client began to release it.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct LockHold {
+    pub client: u64,
+    pub lease: i64,
+    pub granted: Duration,
+    pub released: Duration,
 }
 
 impl History {

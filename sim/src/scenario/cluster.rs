@@ -43,6 +43,8 @@ pub struct ClusterOptions {
     pub membership_changes: MembershipChanges,
     /// If set, members have different settings, which are drawn from this seed.
     pub mixed_seed: Option<u64>,
+    /// Whether each member has its own random set of automatic policies disabled.
+    pub mixes_policies: bool,
     /// Whether one follower's disk stays slow after all other faults are healed.
     pub has_slow_follower: bool,
     /// The format of snapshots sent to members. With `None`, members with an even ID receive rows and the others bbolt
@@ -203,6 +205,7 @@ impl ClusterOptions {
         clocks: ClockFaults::NONE,
         membership_changes: MembershipChanges::NONE,
         mixed_seed: None,
+        mixes_policies: false,
         has_slow_follower: false,
         snapshot_format: Some(Format::Rows),
         store_fault_millis: 0,
@@ -231,6 +234,7 @@ pub(crate) fn extend_to_cluster(options: &mut Options) {
         clocks: ClockFaults::draw(&mut rng),
         membership_changes: MembershipChanges::NONE,
         mixed_seed: None,
+        mixes_policies: false,
         has_slow_follower: false,
         snapshot_format: pick(&mut rng_for(options.seed, "format"), &[Some(Format::Rows), Some(Format::Bbolt), None]),
         store_fault_millis: 0,

@@ -72,6 +72,13 @@ pub struct Features {
     pub backup: bool,
     pub auto_defragment: bool,
     pub auto_membership: bool,
+    /// Bursts of puts with short deadlines.
+    pub floods: bool,
+    pub prefix_quotas: bool,
+    /// Periods in which the members are near their memory limit.
+    pub memory_limits: bool,
+    /// Every second client balances and retries as etcd's Go client does.
+    pub balancing_clients: bool,
 }
 
 impl Features {
@@ -79,11 +86,11 @@ impl Features {
     pub(crate) fn preset(kind: Kind, seed: u64) -> Self {
         Self {
             users: kind == Kind::Users,
-            proxy: false,
             // Rare, because its oracle is expensive.
             backup: kind.is_multi_member() && seed % 8 == 2,
             auto_defragment: seed % 4 == 3,
             auto_membership: kind == Kind::Auto,
+            ..Self::default()
         }
     }
 }

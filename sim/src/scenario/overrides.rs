@@ -10,7 +10,8 @@ use crate::scenario::cluster::{ClockFaults, MembershipChanges, NetworkFaults, Pa
 use crate::scenario::options::{Kind, Options, StepLimits};
 
 /// Overrides without a number, in the order that the shrinker tries them. Those that clutter a diagram most come first.
-pub const SWITCHES: [&str; 45] = [
+pub const SWITCHES: [&str; 50] = [
+    "floods",
     "operations",
     "cuts",
     "weather",
@@ -19,6 +20,7 @@ pub const SWITCHES: [&str; 45] = [
     "moves",
     "clocks",
     "mixture",
+    "policy-mixture",
     "crashes",
     "power-cuts",
     "kills",
@@ -56,6 +58,9 @@ pub const SWITCHES: [&str; 45] = [
     "proxies",
     "backup",
     "auto-defragment",
+    "prefix-quotas",
+    "memory-limits",
+    "balancing",
 ];
 
 /// Overrides that take a number.
@@ -159,6 +164,7 @@ pub(super) fn disable(options: &mut Options, name: &str) {
         "moves" => cluster.move_millis = 0,
         "clocks" => cluster.clocks = ClockFaults::NONE,
         "mixture" => cluster.mixed_seed = None,
+        "policy-mixture" => cluster.mixes_policies = false,
         "crashes" => faults.crash_millis = 0,
         "power-cuts" => remove_crash_kind(&mut faults.crashes, Crash::PowerCut),
         "kills" => remove_crash_kind(&mut faults.crashes, Crash::Kill),
@@ -194,6 +200,10 @@ pub(super) fn disable(options: &mut Options, name: &str) {
         "proxies" => options.features.proxy = false,
         "backup" => options.features.backup = false,
         "auto-defragment" => options.features.auto_defragment = false,
+        "floods" => options.features.floods = false,
+        "prefix-quotas" => options.features.prefix_quotas = false,
+        "memory-limits" => options.features.memory_limits = false,
+        "balancing" => options.features.balancing_clients = false,
         "ranges" => weights.range = 0,
         _ => unreachable!("override names are validated when parsed"),
     }

@@ -10,8 +10,9 @@ const AUTO_MEMBERSHIP: &str = "auto-membership";
 
 /// The pairs that never meet, by the names of their overrides. Of a drawn pair, the second is dropped.
 const EXCLUSIONS: &[(&str, &str)] = &[
-    // Both cause the same error, so the quota oracle could not tell them apart.
+    // These cause the same error as the quota, so its oracle could not tell them apart.
     ("quota", "full-disks"),
+    ("quota", "prefix-quotas"),
     // The quota oracle predicts only the writes that clients send themselves.
     ("quota", "locks"),
     // A quota is sized in small rows.
@@ -39,17 +40,23 @@ fn has(options: &Options, name: &str) -> bool {
 /// Turns the options of a cluster run into those of a swarm run.
 pub(super) fn draw(options: &mut Options) {
     let rng = &mut rng_for(options.seed, "swarm");
+    let load_rng = &mut rng_for(options.seed, "pressure");
     options.features = Features {
         users: chance(rng, 250),
         proxy: chance(rng, 250),
         backup: chance(rng, 200),
         auto_defragment: chance(rng, 300),
         auto_membership: chance(rng, 250),
+        floods: chance(load_rng, 200),
+        prefix_quotas: chance(load_rng, 200),
+        memory_limits: chance(load_rng, 200),
+        balancing_clients: chance(load_rng, 300),
     };
     options.lock_clients = pick(rng, &[0, 0, 0, 3]);
     options.load.rate = pick(rng, &[30, 60, 200]);
     let cluster = &mut options.cluster;
     cluster.members = cluster.members.max(3);
+    cluster.mixes_policies = chance(&mut rng_for(options.seed, "policies"), 250);
     cluster.store_fault_millis = pick(rng, &[0, 0, 0, 0, 4_000, 10_000]);
     if options.features.auto_membership {
         cluster.membership_changes = MembershipChanges { spares: 5 - cluster.members, ..MembershipChanges::draw(rng) };

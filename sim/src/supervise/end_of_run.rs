@@ -55,6 +55,9 @@ pub(crate) fn check_run(
     }
     lease_headers::check(&history.lease_writes, &log, &replay_state.results)?;
     locks::check(&history)?;
+    if let Some(ledger) = ledger {
+        locks::check_exclusion(&history.lock_holds, &log, &ledger.progress())?;
+    }
     let quotas: Vec<u64> = worlds.iter().map(|world| world.options.member.quota_bytes).collect();
     if quotas.iter().any(|bytes| *bytes > 0) {
         let slot_of = |id| ledger.map_or(Some(0), |ledger| ledger.slot_of(id));
@@ -74,9 +77,10 @@ pub(crate) fn check_run(
     })?;
     progress::check(&history, quiet)?;
     latency::check_watchers(options, watches, &history, quiet)?;
-    if options.users().is_some() && quiet.slow_member.is_some() {
-        // A client that is rejected after a permission change retries on the next member, so its latency may include
-        // the slow member's.
+    let has_retries = options.users().is_some() || options.features.balancing_clients;
+    if has_retries && quiet.slow_member.is_some() {
+        // A client that is diverted, or rejected after a permission change, retries on the next member. Its latency may
+        // then include the slow member's.
         return Ok(());
     }
     latency::check(&history, quiet)?;

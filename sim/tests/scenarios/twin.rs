@@ -1,0 +1,151 @@
+//! The counterfactual oracle. `make sim-twin` runs a campaign, and docs/internals/twin.md explains its output.
+
+use std::collections::BTreeMap;
+
+use detcd_core::policy::{Policies, Policy};
+use detcd_sim::cluster::twin::findings::{Finding, compare, trace};
+use detcd_sim::cluster::twin::known::KnownFailure;
+use detcd_sim::cluster::twin::situation::{Client, Disks, Fault, Library, Situation, Spell, Work};
+
+fn setting(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
+}
+
+/// `TWINS` is the number of seeds. With `CONTROL=1`, both twins run without policies, and every difference is noise.
+#[test]
+fn drawn_situations_show_no_new_harm() {
+    let (first, count) = (setting("SEED", 1), setting("TWINS", 8));
+    let policies = if setting("CONTROL", 0) == 1 { Policies::ALL_DISABLED } else { Policies::ALL_ENABLED };
+    let mut summary = BTreeMap::<String, usize>::new();
+    let mut failed_seeds = Vec::new();
+    for seed in first..first + count {
+        let situation = Situation::draw(seed);
+        if setting("TRACE", 0) == 1 {
+            trace(&situation, policies).unwrap();
+        }
+        let comparison =
+            compare(&situation, policies).unwrap_or_else(|error| panic!("seed {seed}: {error}\n{situation}"));
+        *summary.entry("clients".to_owned()).or_default() += situation.clients.len();
+        *summary.entry("clients that did better with the policies, in one run".to_owned()).or_default() +=
+            comparison.better_off;
+        for finding in comparison.findings {
+            if let Some(failure) = KnownFailure::of(&finding) {
+                println!("seed {seed}: known failure {failure:?}: {finding}");
+                *summary.entry(format!("known failure: {failure:?}")).or_default() += 1;
+            } else {
+                println!("seed {seed}: NEW FINDING: {}", finding.shrink(policies).unwrap());
+                failed_seeds.push(seed);
+            }
+        }
+    }
+    for (name, count) in summary {
+        println!("{count:6} {name}");
+    }
+    assert!(failed_seeds.is_empty(), "these seeds have findings that are not known: {failed_seeds:?}");
+}
+
+const GO: Library = Library::Go { attempts: 100 };
+
+const fn client(library: Library, only_endpoint: Option<usize>, work: Work) -> Client {
+    Client { library, only_endpoint, deadline_millis: None, work }
+}
+
+const fn spell(start_millis: u64, length_millis: u64, fault: Fault) -> Spell {
+    Spell { start_millis, length_millis, fault }
+}
+
+const fn slow_disk(member: usize, sync_millis: u64) -> Fault {
+    Fault::SlowDisks { disks: Disks::Of { member }, sync_millis }
+}
+
+const fn slow_disks(sync_millis: u64) -> Fault {
+    Fault::SlowDisks { disks: Disks::All, sync_millis }
+}
+
+fn three_members(load_millis: u64, spells: &[Spell], clients: &[Client]) -> Situation {
+    Situation {
+        members: 3,
+        load_millis,
+        compaction_millis: None,
+        has_metronome: true,
+        spells: spells.into(),
+        clients: clients.into(),
+    }
+}
+
+/// Once the failure is fixed, its test must assert that the situation has no finding.
+#[track_caller]
+fn assert_still_fails(situation: &Situation, failure: KnownFailure, causes: &[Policy]) -> Finding {
+    let findings = compare(situation, Policies::ALL_ENABLED).unwrap().findings;
+    let report: Vec<_> = findings.iter().map(ToString::to_string).collect();
+    assert_eq!(findings.first().and_then(KnownFailure::of), Some(failure), "{}", report.join("\n"));
+    assert_eq!(findings[0].causes, causes, "{}", report.join("\n"));
+    findings[0].clone()
+}
+
+#[test]
+fn hiccup_cancels_a_quiet_watch_and_the_finding_shrinks() {
+    let watcher = client(GO, Some(1), Work::QuietWatch);
+    let hiccup = spell(2_500, 300, slow_disk(1, 2_500));
+    let unrelated = spell(500, 500, Fault::Links { round_trip_millis: 10, bytes_per_second: None });
+    let situation = Situation {
+        compaction_millis: Some(500),
+        ..three_members(6_000, &[unrelated, hiccup], &[client(GO, Some(0), Work::Reads { per_second: 2 }), watcher])
+    };
+    let finding = assert_still_fails(&situation, KnownFailure::EndedWatchIsCompacted, &[Policy::ClientDiversion]);
+    let shrunk = finding.shrink(Policies::ALL_ENABLED).unwrap().situation;
+    assert_eq!(shrunk, Situation { spells: vec![hiccup], clients: vec![watcher], ..situation });
+}
+
+#[test]
+fn client_with_three_attempts_fails_at_a_slow_member() {
+    let reader = client(Library::Go { attempts: 3 }, Some(0), Work::Reads { per_second: 10 });
+    let situation = three_members(5_000, &[spell(500, 4_500, slow_disk(0, 300))], &[reader]);
+    assert_still_fails(&situation, KnownFailure::RefusalIsNotRetried, &[Policy::ClientDiversion]);
+}
+
+#[test]
+fn slow_leader_steps_down_without_a_successor() {
+    let spells = [spell(500, 11_500, Fault::Isolated { member: 2 }), spell(1_000, 11_000, slow_disk(0, 1_500))];
+    let situation = three_members(12_000, &spells, &[client(GO, Some(0), Work::Reads { per_second: 5 })]);
+    assert_still_fails(&situation, KnownFailure::NeedlessStepDown, &[Policy::LeaderHandover]);
+}
+
+#[test]
+fn handover_pauses_clients_while_the_disks_are_slow_in_turn() {
+    let in_turn = Fault::SlowDisks { disks: Disks::InTurn { turn_millis: 3_000 }, sync_millis: 2_247 };
+    let spells = [spell(1_100, 350, slow_disks(941)), spell(900, 5_150, in_turn)];
+    let writer = client(GO, Some(1), Work::Writes { per_second: 6, value_bytes: 25 });
+    let situation = three_members(12_000, &spells, &[client(GO, Some(0), Work::Reads { per_second: 30 }), writer]);
+    assert_still_fails(&situation, KnownFailure::HandoverDelaysRequests, &[Policy::LeaderHandover]);
+}
+
+#[test]
+fn elections_fail_while_all_syncs_are_slow() {
+    let spells = [spell(500, 19_500, slow_disks(700)), spell(2_000, 18_000, Fault::Killed { member: 0 })];
+    assert_still_fails(&three_members(20_000, &spells, &[]), KnownFailure::SlowDisksPreventElections, &[]);
+}
+
+#[test]
+fn handover_keeps_an_abandoned_lease_alive() {
+    let dead_holder = client(GO, None, Work::AbandonedLease { ttl_seconds: 10 });
+    let situation = three_members(10_000, &[spell(5_000, 5_000, slow_disk(0, 400))], &[dead_holder]);
+    assert_still_fails(&situation, KnownFailure::HandoverResetsLeases, &[Policy::LeaderHandover]);
+}
+
+#[test]
+fn import_suffers_on_a_disk_that_has_just_slowed_down() {
+    let import = client(GO, None, Work::Import { start_millis: 1_100, puts: 600, value_bytes: 50_000 });
+    let slowed = three_members(12_000, &[spell(1_000, 11_000, slow_disks(300))], &[import]);
+    let situation = Situation { members: 1, has_metronome: false, ..slowed };
+    assert_still_fails(&situation, KnownFailure::SlowSyncsPassForOverload, &[Policy::LoadShedding]);
+}
+
+/// Fast failover shortens this client's pause.
+#[test]
+fn client_that_is_better_off_is_counted_and_is_no_finding() {
+    let writer = client(GO, Some(1), Work::Writes { per_second: 20, value_bytes: 10 });
+    let situation = three_members(4_000, &[spell(1_000, 3_000, Fault::Killed { member: 0 })], &[writer]);
+    let comparison = compare(&situation, Policies::ALL_ENABLED).unwrap();
+    assert_eq!((comparison.findings.len(), comparison.better_off), (0, 1));
+}
