@@ -73,25 +73,18 @@ go-3.5.0_install() { go_install go-3.5.0 go.etcd.io/etcd/client/v3; }
 go-3.5.0_run() { timeout 60 "$directory/go-3.5.0/client"; }
 grpcio_install() { python_install; }
 grpcio_run() { timeout 60 "$directory/python/bin/python" grpcio/client.py; }
-python_install() {
-    [ -x "$directory/python/bin/python" ] || python3 -m venv "$directory/python"
-    "$directory/python/bin/pip" install --quiet --disable-pip-version-check -r python/requirements.txt
-}
+python_install() { ./install.sh "$directory" python; }
 python_run() { timeout 60 "$directory/python/bin/python" python/client.py; }
 gateway_install() {
     [ -x "$directory/gateway/bin/python" ] || python3 -m venv "$directory/gateway"
     "$directory/gateway/bin/pip" install --quiet --disable-pip-version-check -r gateway/requirements.txt
 }
 gateway_run() { timeout 60 "$directory/gateway/bin/python" gateway/client.py; }
-node_install() {
-    mkdir -p "$directory/node"
-    cp node/package.json node/client.js "$directory/node/"
-    npm install --prefix "$directory/node" --silent --no-audit --no-fund
-}
+node_install() { ./install.sh "$directory" node; }
 node_run() { timeout 60 node "$directory/node/client.js"; }
 browser_install() { type node certutil pk12util "${CHROMIUM:-chromium}"; }
 browser_run() { timeout 60 node browser/client.js "${CHROMIUM:-chromium}" "$directory/browser"; }
-java_install() { mvn --quiet --file java/pom.xml -DbuildDirectory="$directory/java" package dependency:copy-dependencies; }
+java_install() { ./install.sh "$directory" java; }
 rust_install() {
     mkdir -p "$directory/rust"
     cp -r rust/Cargo.toml rust/src "$directory/rust/"

@@ -13,10 +13,13 @@ import (
 	"os/exec"
 	"os/signal"
 	"path/filepath"
+	"slices"
 	"syscall"
 
 	"detcd.io/conformance/internal/machine"
 	"detcd.io/conformance/internal/process"
+	"detcd.io/conformance/internal/twin"
+	"detcd.io/conformance/internal/twin/driver"
 )
 
 // config holds the options common to all drills. Paths are absolute, because each member has its own working directory.
@@ -30,6 +33,7 @@ var drills = map[string]drill{
 	"alerts":     alertDrill,
 	"backup":     backupDrill,
 	"leases":     leaseDrill,
+	"locks":      lockDrill,
 	"memory":     memoryDrill,
 	"overload":   overloadDrill,
 	"preflight":  preflightDrill,
@@ -37,13 +41,21 @@ var drills = map[string]drill{
 	"recipes":    recipesDrill,
 	"sick":       sickMemberDrill,
 	"soak":       soakDrill,
+	"twin":       twinDrill,
 	"upstream":   upstreamDrill,
 	"robustness": robustnessDrill,
 }
 
 func main() {
+	if len(os.Args) == 3 && os.Args[1] == twin.DriverCommand {
+		if err := driver.Serve(os.Args[2]); err != nil {
+			fmt.Fprintln(os.Stderr, err)
+			os.Exit(1)
+		}
+		return
+	}
 	if len(os.Args) < 2 || drills[os.Args[1]] == nil {
-		fmt.Fprintln(os.Stderr, "usage: drill upgrade|alerts|backup|leases|memory|overload|preflight|proxy|recipes|sick|soak|upstream|robustness -detcd PATH [-only NAME] [-keep]")
+		fmt.Fprintln(os.Stderr, "usage: drill upgrade|alerts|backup|leases|locks|memory|overload|preflight|proxy|recipes|sick|soak|twin|upstream|robustness -detcd PATH [-only NAME] [-keep]")
 		os.Exit(2)
 	}
 	if err := run(os.Args[1], os.Args[2:]); err != nil {
@@ -74,7 +86,10 @@ func run(name string, args []string) (err error) {
 		return err
 	}
 	// This follows the build, which may need the network.
-	if name == "soak" {
+	if name == "soak" && os.Geteuid() != 0 {
+		return errors.New("the soak test needs root, for its loop devices")
+	}
+	if slices.Contains([]string{"soak", "sick", "leases", "overload", "memory"}, name) {
 		if err := machine.Isolate(); err != nil {
 			return err
 		}

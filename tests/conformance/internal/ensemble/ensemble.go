@@ -59,21 +59,8 @@ func Found(binaries pair.Binaries, kinds, dir string, flags ...string) (*Cluster
 // FoundWith is like Found, but enables client and peer TLS if authority is not nil.
 func FoundWith(binaries pair.Binaries, authority *certificates.Authority, kinds, dir string, flags ...string) (*Cluster, error) {
 	c := &Cluster{binaries: binaries, authority: authority, dir: dir}
-	return c.bootstrap(kinds, flags, func(*process.Member) error { return nil })
-}
-
-// FoundPrepared is like Found, but calls prepare for each member before its first start.
-func FoundPrepared(binaries pair.Binaries, kinds, dir string, prepare func(*process.Member) error) (*Cluster, error) {
-	return (&Cluster{binaries: binaries, dir: dir}).bootstrap(kinds, nil, prepare)
-}
-
-func (c *Cluster) bootstrap(kinds string, flags []string, prepare func(*process.Member) error) (*Cluster, error) {
 	for _, kind := range kinds {
-		member, err := c.newMember(Kind(kind))
-		if err == nil {
-			err = prepare(member.Member)
-		}
-		if err != nil {
+		if _, err := c.newMember(Kind(kind)); err != nil {
 			return nil, err
 		}
 	}

@@ -1,4 +1,5 @@
-// Package machine gives a process its own network, volume and wall clock, and makes them fail. It needs root.
+// Package machine gives a process its own network, volume and wall clock, and makes them fail. Volumes and cgroups
+// need root.
 package machine
 
 import (
@@ -6,28 +7,32 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"slices"
 	"syscall"
 )
 
 const isolatedVariable = "DETCD_ISOLATED_PID"
 
 // Isolate restarts this program in new network and mount namespaces, unless it has already done so. Its devices and
-// mounts then vanish with it, and no packet leaves the host.
+// mounts then vanish with it, and no packet leaves the host. Without root, it also creates a user namespace.
 func Isolate() error {
-	pid := fmt.Sprint(os.Getpid())
-	if os.Getenv(isolatedVariable) == pid {
+	if IsIsolated() {
 		return nil
 	}
+	command := []string{"unshare", "--net", "--mount"}
 	if os.Geteuid() != 0 {
-		return errors.New("network namespaces and loop devices need root")
+		command = append(command, "--map-root-user")
 	}
 	unshare, lookupErr := exec.LookPath("unshare")
 	self, err := os.Executable()
-	if err := errors.Join(lookupErr, err, os.Setenv(isolatedVariable, pid)); err != nil {
+	if err := errors.Join(lookupErr, err, os.Setenv(isolatedVariable, fmt.Sprint(os.Getpid()))); err != nil {
 		return err
 	}
-	return syscall.Exec(unshare, append([]string{"unshare", "--net", "--mount", self}, os.Args[1:]...), os.Environ())
+	return syscall.Exec(unshare, slices.Concat(command, []string{self}, os.Args[1:]), os.Environ())
 }
+
+// IsIsolated reports whether Isolate has restarted this program.
+func IsIsolated() bool { return os.Getenv(isolatedVariable) == fmt.Sprint(os.Getpid()) }
 
 func run(args ...string) error {
 	command := exec.Command(args[0], args[1:]...)

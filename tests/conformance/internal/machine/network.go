@@ -20,6 +20,8 @@ const (
 	mtu = 32_000
 	// A link drops packets beyond this many in flight.
 	linkPackets = 1024
+	// A link with limited bandwidth drops a packet that would wait for longer than this.
+	queueingMax = 100 * time.Millisecond
 )
 
 // Rule impairs the packets from some hosts to others.
@@ -30,6 +32,8 @@ type Rule struct {
 	// Loss is the share of dropped packets, among those of at least MinBytes.
 	Loss     float64
 	MinBytes int
+	// BytesPerSecond limits each direction between two hosts, unless it is zero.
+	BytesPerSecond int
 }
 
 func (r *Rule) matches(from, to int) bool {
@@ -84,7 +88,7 @@ func (n *Network) addHost(host int) error {
 	request.SetUint16(unix.IFF_TUN | unix.IFF_NO_PI)
 	fd, err := unix.Open("/dev/net/tun", unix.O_RDWR|unix.O_NONBLOCK|unix.O_CLOEXEC, 0)
 	if err != nil {
-		return fmt.Errorf("open /dev/net/tun: %w", err)
+		return fmt.Errorf("open /dev/net/tun: %w; run as root, or as a user who may read and write it", err)
 	}
 	err = unix.IoctlIfreq(fd, unix.TUNSETIFF, request)
 	n.devices = append(n.devices, os.NewFile(uintptr(fd), name))
@@ -116,16 +120,19 @@ func (n *Network) Impair(rule Rule) (heal func()) {
 	}
 }
 
-func (n *Network) impairment(from, to, size int) (delay time.Duration, isLost bool) {
+func (n *Network) impairment(from, to, size int) (delay, transmission time.Duration, isLost bool) {
 	n.mutex.RLock()
 	defer n.mutex.RUnlock()
 	for _, rule := range n.rules {
 		if rule.matches(from, to) {
 			delay += rule.Delay
 			isLost = isLost || size >= rule.MinBytes && rand.Float64() < rule.Loss
+			if rule.BytesPerSecond > 0 {
+				transmission = max(transmission, time.Duration(size)*time.Second/time.Duration(rule.BytesPerSecond))
+			}
 		}
 	}
-	return delay, isLost
+	return delay, transmission, isLost
 }
 
 type packet struct {
@@ -146,6 +153,8 @@ func (n *Network) route(from int) {
 		}()
 	}
 	buffer := make([]byte, mtu)
+	// When each link will have sent the packets that it has accepted.
+	idleAt := make([]time.Time, len(n.devices))
 	for {
 		size, err := n.devices[from].Read(buffer)
 		if err != nil {
@@ -155,12 +164,15 @@ func (n *Network) route(from int) {
 		if !isIPv4 || to < 0 || to >= len(n.devices) {
 			continue
 		}
-		switch delay, isLost := n.impairment(from, to, size); {
+		delay, transmission, isLost := n.impairment(from, to, size)
+		queueing := max(0, time.Until(idleAt[to]))
+		switch {
 		case isLost:
-		case delay == 0:
+		case delay == 0 && transmission == 0:
 			_, _ = n.devices[to].Write(buffer[:size])
-		case len(links[to]) < linkPackets:
-			links[to] <- packet{bytes.Clone(buffer[:size]), time.Now().Add(delay)}
+		case len(links[to]) < linkPackets && queueing <= queueingMax:
+			idleAt[to] = time.Now().Add(queueing + transmission)
+			links[to] <- packet{bytes.Clone(buffer[:size]), idleAt[to].Add(delay)}
 		}
 	}
 }

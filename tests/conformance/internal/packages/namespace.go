@@ -34,7 +34,7 @@ func namespaceScenario(t *recorder) {
 		nested := clientv3.OpTxn(
 			[]clientv3.Cmp{clientv3.Compare(clientv3.Version("a").WithRange("c"), ">", 1)},
 			[]clientv3.Op{clientv3.OpGet("a")},
-			[]clientv3.Op{clientv3.OpGet("a", clientv3.WithFromKey(), clientv3.WithKeysOnly()), clientv3.OpDelete("c", clientv3.WithPrevKV())},
+			[]clientv3.Op{clientv3.OpGet("a", clientv3.WithFromKey()), clientv3.OpDelete("c", clientv3.WithPrevKV())},
 		)
 		inside.txn("runs a nested txn", []clientv3.Cmp{
 			clientv3.Compare(clientv3.CreateRevision("a").WithPrefix(), ">", 0),

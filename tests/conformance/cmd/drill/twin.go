@@ -1,0 +1,64 @@
+package main
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"detcd.io/conformance/internal/machine"
+	"detcd.io/conformance/internal/twin"
+)
+
+func twinDrill(flags *flag.FlagSet) func(context.Context, config) error {
+	options := twin.Options{Libraries: twin.AllLibraries}
+	flags.Uint64Var(&options.Seed, "seed", 1, "the first seed")
+	flags.DurationVar(&options.Duration, "duration", 0, "start no further situation after this time")
+	flags.BoolVar(&options.Verbose, "verbose", false, "print what every client saw")
+	isControl := flags.Bool("control", false, "compare etcd with itself, to measure the noise")
+	flags.Func("libraries", fmt.Sprintf("comma-separated client `libraries` besides go, of %v", twin.AllLibraries), func(list string) error {
+		options.Libraries = []twin.Library{twin.Go}
+		for name := range strings.SplitSeq(list, ",") {
+			if !slices.Contains(twin.AllLibraries, twin.Library(name)) {
+				return fmt.Errorf("unknown library %q", name)
+			}
+			options.Libraries = append(options.Libraries, twin.Library(name))
+		}
+		return nil
+	})
+	return func(ctx context.Context, cfg config) error {
+		options.Pinned = cfg.only
+		options.Etcd = twin.Server{Name: "etcd", Binary: cfg.etcd}
+		options.Subject = twin.Server{Name: "detcd", Binary: cfg.detcd}
+		if *isControl {
+			options.Subject = options.Etcd
+		}
+		repository, err := filepath.Abs("../..")
+		if err != nil {
+			return err
+		}
+		options.Drivers = twin.Drivers{Sources: filepath.Join(repository, "tests/clients"), Packages: filepath.Join(repository, "target/clients")}
+		if !machine.IsIsolated() {
+			if err := options.Drivers.Install(ctx, options.Libraries); err != nil {
+				return err
+			}
+			// The restarted program creates a directory of its own.
+			_ = os.Remove(cfg.dir)
+			return machine.Isolate()
+		}
+		return twin.Run(ctx, options, cfg.dir)
+	}
+}
+
+// onSite runs a preset of the twin harness.
+func (cfg config) onSite(preset func(*twin.Site, twin.Servers) error) error {
+	site, err := twin.OpenSite(cfg.dir, twin.Drivers{})
+	if err != nil {
+		return err
+	}
+	defer site.Close()
+	return preset(site, twin.Servers{Detcd: twin.Server{Name: "detcd", Binary: cfg.detcd}, Etcd: twin.Server{Name: "etcd", Binary: cfg.etcd}})
+}

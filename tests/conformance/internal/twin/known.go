@@ -1,0 +1,99 @@
+package twin
+
+import (
+	"slices"
+	"strings"
+	"time"
+)
+
+// A knownFailure is a way in which detcd is still worse than etcd. Its findings do not fail a run, so that a new one
+// shows. Remove it with its fix, and keep its pinned situations.
+type knownFailure struct {
+	name string
+	// matches must be as narrow as the cause allows, because it hides every finding that it accepts.
+	matches func(Finding) bool
+}
+
+const (
+	noLeader          = "slow-disks-prevent-elections"
+	lostAtPause       = "writes-lost-at-a-paused-leader"
+	drainLosesQuorum  = "hung-member-is-ready"
+	watchCompacted    = "ended-watch-resumes-too-far-back"
+	streamEnded       = "stalled-member-ends-plain-streams"
+	diverted          = "diversion-fails-requests"
+	renewalHangs      = "renewal-hangs-at-an-isolated-member"
+	leaseReset        = "handover-resets-leases"
+	refused           = "refused-instead-of-delayed"
+	importTimesOut    = "import-times-out-on-slowed-disks"
+	maintenanceIsSlow = "maintenance-is-slow"
+)
+
+// The first entry that matches names a finding.
+var knownFailures = []knownFailure{
+	{watchCompacted, func(f Finding) bool {
+		return f.Situation.Compaction > 0 && len(f.Situation.Spells) > 0 && f.failsWith("has been compacted")
+	}},
+	{streamEnded, func(f Finding) bool {
+		return (f.Harm == EndedStream || f.Harm == LostLease) && f.failsWith(diversionError)
+	}},
+	{diverted, func(f Finding) bool { return len(f.Situation.Spells) > 0 && f.failsWith(diversionError) }},
+	{refused, func(f Finding) bool { return f.failsWith("too many requests", "--memory-budget") }},
+	{drainLosesQuorum, func(f Finding) bool {
+		return f.Situation.has(Drained) && f.Situation.hasFsyncOf(time.Hour) && f.clusterPausesLonger()
+	}},
+	{noLeader, func(f Finding) bool { return f.Situation.hasFsyncOf(300*ms) && f.clusterPausesLonger() }},
+	{lostAtPause, func(f Finding) bool {
+		return f.Situation.silencesLeader() && f.Harm == FailedRequests && f.Client().Work.Kind == Puts && f.timesOut()
+	}},
+	{renewalHangs, func(f Finding) bool {
+		return f.Situation.has(Isolated) && f.Harm == LostLease && f.Client().Library != Go
+	}},
+	{leaseReset, func(f Finding) bool { return f.Situation.hasFsyncOf(100*ms) && f.Harm == LongerLease }},
+	{importTimesOut, func(f Finding) bool {
+		return f.Situation.hasFsyncOf(50*ms) && f.Client().Work.Kind == Import && (f.Harm == SlowerJob || f.timesOut())
+	}},
+	{maintenanceIsSlow, func(f Finding) bool {
+		kind := f.Client().Work.Kind
+		return (kind == Defragment || kind == Snapshot) && (f.Harm == SlowerJob || f.timesOut())
+	}},
+}
+
+const diversionError = "there is no connection available"
+
+// classify returns the name of the known failure, or nothing for a new finding. Lost data is never excused.
+func classify(f Finding) string {
+	if f.Harm == LostWrite || f.Harm == Breakdown {
+		return ""
+	}
+	for _, failure := range knownFailures {
+		if failure.matches(f) {
+			return failure.name
+		}
+	}
+	return ""
+}
+
+func (f Finding) failsWith(texts ...string) bool {
+	return slices.ContainsFunc(texts, func(text string) bool { return strings.Contains(f.Subject().FirstError, text) })
+}
+
+func (f Finding) timesOut() bool {
+	return f.failsWith("timed out", "deadline exceeded", "Deadline", "DEADLINE_EXCEEDED", "Timeout")
+}
+
+// clusterPausesLonger reports whether writes stopped for longer than on etcd, and than one election explains.
+func (f Finding) clusterPausesLonger() bool {
+	cluster := len(f.Situation.Clients)
+	own, twin := f.Pair.Subject.Experiences[cluster], f.Pair.Twin.Experiences[cluster]
+	return own.LongestPause > 5*time.Second && LongerPause.isSuffered(own, twin)
+}
+
+func (s Situation) hasFsyncOf(atLeast time.Duration) bool {
+	return slices.ContainsFunc(s.Spells, func(spell Spell) bool { return spell.Fsync >= atLeast })
+}
+
+func (s Situation) silencesLeader() bool {
+	return slices.ContainsFunc(s.Spells, func(spell Spell) bool {
+		return spell.Member == 0 && (spell.Fault == Paused || spell.Fault == Isolated)
+	})
+}

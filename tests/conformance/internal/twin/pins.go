@@ -1,0 +1,150 @@
+package twin
+
+import (
+	"regexp"
+	"time"
+)
+
+const second = time.Second
+
+// A pin is a situation with a name. Each has shown a fault, or covers the harness.
+type pin struct {
+	name string
+	// failure is the known failure that the situation shows, until that is fixed.
+	failure string
+	Situation
+}
+
+// matches reports whether the expression matches the pin's name or its known failure.
+func (p pin) matches(selected *regexp.Regexp) bool {
+	return selected.MatchString(p.name) || p.failure != "" && selected.MatchString(p.failure)
+}
+
+var (
+	three = Cluster{Members: 3}
+	// A sick member is noticed only while the cluster has writes.
+	writer = Client{Library: Go, Work: Work{Kind: Puts, Count: 20, Bytes: 400}}
+	prober = Client{Library: JSON, Route: OneMember, Member: 1, Deadline: toolTimeout, Work: Work{Kind: Probes, Count: 4}}
+)
+
+func limited(members, memoryMiB int) Cluster {
+	return Cluster{Members: members, Limits: Limits{MemoryMiB: memoryMiB}}
+}
+
+// job is a situation in which one Go client does finite work on a cluster without faults.
+func job(cluster Cluster, work Work) Situation {
+	return Situation{Cluster: cluster, Load: 3 * second, Clients: []Client{{Library: Go, Work: work}}}
+}
+
+var pins = []pin{
+	{"healthy", "", Situation{
+		Cluster: Cluster{Members: 3, Limits: Limits{MemoryMiB: 512}, TLS: true, Auth: true}, Load: 3 * second, Compaction: second,
+		Clients: []Client{
+			{Library: Go, Work: Work{Kind: Tour, Count: 10}},
+			{Library: GRPC, Route: Balancer, Work: Work{Kind: RenewedLeases, Count: 3, TTL: 10 * second}},
+			{Library: JSON, Route: OneMember, Work: Work{Kind: BusyWatch, Count: 2}},
+			{Library: Go, Work: Work{Kind: LockWait, Count: 1}},
+			{Library: Go, Cores: 0.5, BytesPerSecond: 1_000_000, Work: Work{Kind: Import, Count: 100, Workers: 10, Bytes: 10_000}},
+		},
+	}},
+	{"reconfiguration", "", Situation{
+		Cluster: Cluster{Members: 3, TLS: true, Auth: true}, Load: 3 * second,
+		Clients: []Client{{Library: Go, Deadline: drainTimeout, Work: Work{Kind: Reconfigure, Count: 1}}, prober},
+	}},
+	{"healthy-other-languages", "", Situation{
+		Cluster: Cluster{Members: 3, TLS: true, Auth: true}, Load: 8 * second,
+		Clients: []Client{
+			{Library: Jetcd, Work: Work{Kind: BusyWatch, Count: 2}},
+			{Library: Jetcd, Work: Work{Kind: RenewedLeases, Count: 2, TTL: 5 * second}},
+			{Library: Python, Route: Balancer, Work: Work{Kind: RenewedLeases, Count: 2, TTL: 5 * second}},
+			{Library: Node, Work: Work{Kind: QuietWatch, Count: 2}},
+			{Library: Node, Work: Work{Kind: Puts, Count: 10, Bytes: 100}},
+		},
+	}},
+
+	{"sick/leader-restarts-on-slow-disks", noLeader, Situation{
+		Cluster: three, Load: 15 * second, Clients: []Client{writer},
+		Spells: []Spell{{Length: 15 * second, Fault: SlowDisks, Fsync: 500 * ms}, {Start: 2 * second, Length: second, Fault: Stopped}},
+	}},
+	{"sick/leader-dies-beside-a-slow-follower", noLeader, Situation{
+		Cluster: three, Load: 25 * second, Clients: []Client{writer},
+		Spells: []Spell{{Length: 25 * second, Fault: SlowDisk, Member: 1, Fsync: second}, {Start: second, Length: 24 * second, Fault: Killed}},
+	}},
+	{"sick/slow-leader-beside-a-silent-follower", noLeader, Situation{
+		Cluster: three, Load: 15 * second, Clients: []Client{writer},
+		Spells: []Spell{{Length: 15 * second, Fault: Isolated, Member: 2}, {Start: second, Length: 14 * second, Fault: SlowDisk, Fsync: 1500 * ms}},
+	}},
+	{"sick/paused-leader", lostAtPause, Situation{
+		Cluster: three, Load: 7 * second, Spells: []Spell{{Start: second, Length: 3 * second, Fault: Paused}},
+		Clients: []Client{{Library: Go, Route: OneMember, Member: 1, Work: Work{Kind: Puts, Count: 50, Bytes: 400}}},
+	}},
+	{"sick/two-short-partitions", lostAtPause, Situation{
+		Cluster: three, Load: 8 * second,
+		Spells:  []Spell{{Start: 1400 * ms, Length: 2868 * ms, Fault: Isolated, Member: 2}, {Start: 1800 * ms, Length: 1365 * ms, Fault: Isolated}},
+		Clients: []Client{{Library: Go, Route: OneMember, Member: 2, Deadline: 5 * second, Work: Work{Kind: Puts, Count: 15, Bytes: 33}}},
+	}},
+	{"sick/drain-beside-a-hung-disk", drainLosesQuorum, Situation{
+		// Under a light load, the hung member still receives and applies entries.
+		Cluster: three, Load: 20 * second, Background: AtLeader,
+		Spells: []Spell{{Length: 20 * second, Fault: SlowDisk, Member: 1, Fsync: time.Hour}, {Start: 10 * second, Length: 10 * second, Fault: Drained, Member: 2}},
+	}},
+	{"sick/upload-beside-a-distant-follower", "", Situation{
+		Cluster: Cluster{Members: 3, RoundTrip: 200 * ms, IsOneDistant: true}, Load: 6 * second,
+		Clients: []Client{prober, {Library: Go, Route: OneMember, Work: Work{Kind: Import, Count: 300, Workers: 10, Bytes: 100_000}}},
+	}},
+	{"sick/hiccup-under-a-quiet-watch", watchCompacted, Situation{
+		Cluster: three, Load: 7 * second, Compaction: 500 * ms,
+		Spells:  []Spell{{Start: 2 * second, Length: 3 * second, Fault: SlowDisk, Fsync: 150 * ms}},
+		Clients: []Client{writer, {Library: Go, Route: OneMember, Work: Work{Kind: QuietWatch, Count: 1}}, {Library: Go, Route: OneMember, Work: Work{Kind: LockWait, Count: 1}}},
+	}},
+	{"sick/partition-under-a-plain-watch", streamEnded, Situation{
+		Cluster: three, Load: 13 * second, Spells: []Spell{{Length: 13 * second, Fault: Isolated, Member: 1}},
+		Clients: []Client{{Library: GRPC, Route: OneMember, Member: 1, Work: Work{Kind: QuietWatch, Count: 1}}, {Library: JSON, Route: OneMember, Member: 1, Work: Work{Kind: QuietWatch, Count: 1}}},
+	}},
+	{"sick/streamed-lists-at-a-slow-member", diverted, Situation{
+		Cluster: three, Load: 6 * second, Spells: []Spell{{Length: 6 * second, Fault: SlowDisk, Fsync: 150 * ms}},
+		Clients: []Client{writer, {Library: Go, Work: Work{Kind: StreamedLists, Count: 20, Bytes: 10_000}}},
+	}},
+	{"sick/three-attempts-at-a-slow-member", diverted, Situation{
+		Cluster: three, Load: 6 * second, Spells: []Spell{{Length: 6 * second, Fault: SlowDisk, Fsync: 150 * ms}},
+		Clients: []Client{writer, {Library: Go, Attempts: 3, Route: OneMember, Work: Work{Kind: Gets, Count: 20}}},
+	}},
+	{"sick/renewals-at-an-isolated-member", renewalHangs, Situation{
+		Cluster: three, Load: 15 * second, Spells: []Spell{{Start: 3 * second, Length: 12 * second, Fault: Isolated, Member: 1}},
+		// Each client has one keep-alive stream, at any member.
+		Clients: []Client{jetcdHolder, jetcdHolder, jetcdHolder, jetcdHolder},
+	}},
+	{"sick/abandoned-lease-under-handovers", leaseReset, Situation{
+		Cluster: three, Load: 22 * second, Spells: []Spell{{Start: 5 * second, Length: 17 * second, Fault: SlowDisksInTurn, Fsync: 200 * ms}},
+		Clients: []Client{writer, {Library: Go, Work: Work{Kind: AbandonedLease, TTL: 10 * second}}},
+	}},
+
+	{"load/many-lists", refused, job(limited(1, 4096), Work{Kind: Lists, Count: 1_000, Workers: 1_000, Bytes: 1_000_000})},
+	{"load/lists-in-512-mib", refused, job(limited(1, 512), Work{Kind: Lists, Count: 100, Workers: 100, Bytes: 500_000})},
+	{"load/large-read", refused, job(limited(1, 384), Work{Kind: Lists, Count: 1, Workers: 1, Bytes: 60_000_000})},
+	{"load/many-watch-streams", refused, job(limited(1, 384), Work{Kind: QuietWatch, Count: 3_000, OwnStreams: true})},
+	{"load/many-watchers", refused, job(limited(1, 1024), Work{Kind: QuietWatch, Count: 50_000})},
+	{"load/burst-of-puts", refused, job(limited(1, 4096), Work{Kind: Import, Count: 3_000, Workers: 3_000, Bytes: 100_000})},
+	{"load/closed-loop-in-512-mib", refused, Situation{
+		Cluster: limited(1, 512), Load: 5 * second, Spells: []Spell{{Length: 5 * second, Fault: SlowDisks, Fsync: 10 * ms}},
+		Clients: []Client{{Library: Go, Work: Work{Kind: Import, Count: 4_000, Workers: 1_000, Bytes: 20_000}}},
+	}},
+	{"load/slow-client", refused, Situation{
+		Cluster: Cluster{Members: 1}, Load: 3 * second,
+		Clients: []Client{{Library: Go, Cores: 0.2, Work: Work{Kind: GetBurst, Count: 30_000, Workers: 30_000}}},
+	}},
+	{"load/import-as-disks-slow-down", importTimesOut, Situation{
+		Cluster: Cluster{Members: 1}, Load: 12 * second, Background: NoBackground,
+		Spells:  []Spell{{Start: second, Length: 11 * second, Fault: SlowDisks, Fsync: 300 * ms, OnlyWAL: true}},
+		Clients: []Client{{Library: Go, Work: Work{Kind: Import, Count: 3_000, Workers: 3_000, Bytes: 50_000, Start: 1100 * ms}}},
+	}},
+	{"load/defragment-a-follower", maintenanceIsSlow, Situation{
+		Cluster: three, Load: 8 * second, Background: AtLeader, Spells: []Spell{{Length: 8 * second, Fault: SlowDisks, Fsync: 10 * ms}},
+		Clients: []Client{
+			{Library: Go, Route: OneMember, Member: 1, Deadline: toolTimeout, Work: Work{Kind: Defragment, Count: 1, Bytes: 150_000_000, Start: second}},
+			{Library: Go, Route: OneMember, Work: Work{Kind: Puts, Count: 20, Bytes: 400}},
+		},
+	}},
+}
+
+var jetcdHolder = Client{Library: Jetcd, Work: Work{Kind: RenewedLeases, Count: 1, TTL: 10 * second}}

@@ -1,0 +1,181 @@
+package twin
+
+import (
+	"os"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+)
+
+func TestGeneratorRepeatsItselfAndReachesEveryChoice(t *testing.T) {
+	seen := map[any]bool{}
+	healthy := 0
+	const seeds = 3_000
+	for seed := range uint64(seeds) {
+		situation := Draw(seed, AllLibraries)
+		if !reflect.DeepEqual(situation, Draw(seed, AllLibraries)) {
+			t.Fatalf("seed %d draws two situations", seed)
+		}
+		if len(situation.Spells) == 0 {
+			healthy++
+		}
+		seen[situation.Background] = true
+		for _, spell := range situation.Spells {
+			seen[spell.Fault] = true
+			if spell.Start+spell.Length > situation.Load || spell.Member >= situation.Cluster.Members {
+				t.Errorf("seed %d has an impossible spell: %v", seed, situation)
+			}
+		}
+		for _, client := range situation.Clients {
+			seen[client.Library], seen[client.Route], seen[client.Work.Kind] = true, true, true
+			if !client.Library.can(client.Work) || client.Route == AllMembers && !client.Library.balances() {
+				t.Errorf("seed %d has an impossible client: %v", seed, client)
+			}
+		}
+	}
+	if choices := int(NoBackground+1) + int(Isolated+1) + len(AllLibraries) + int(Balancer+1) + int(AbandonedLease+1); len(seen) != choices {
+		t.Errorf("reached %d of %d choices: %v", len(seen), choices, seen)
+	}
+	if healthy < seeds*3/10 || healthy > seeds*4/10 {
+		t.Errorf("%d of %d situations are healthy, not about a third", healthy, seeds)
+	}
+}
+
+func TestEachHarmHasItsMargin(t *testing.T) {
+	for _, c := range []struct {
+		harm                 Harm
+		twin, similar, worse Experience
+	}{
+		{FailedRequests, Experience{Requests: 50}, Experience{}, Experience{Failures: 1}},
+		{FailedRequests, Experience{Requests: 1_000, Failures: 100}, Experience{Failures: 160}, Experience{Failures: 161}},
+		{EndedStream, Experience{Streams: 1}, Experience{}, Experience{EndedStreams: 1}},
+		{MissedEvent, Experience{Streams: 2, EndedStreams: 1}, Experience{MissedEvents: 1}, Experience{MissedEvents: 2}},
+		{LostLease, Experience{Streams: 1}, Experience{}, Experience{LostLeases: 1}},
+		{LostWrite, Experience{}, Experience{}, Experience{LostWrites: 1}},
+		{LongerLease, Experience{LeaseLifetime: 10 * second}, Experience{LeaseLifetime: 14 * second}, Experience{LeaseLifetime: 15 * second}},
+		{LongerPause, Experience{LongestPause: second}, Experience{LongestPause: 3 * second}, Experience{LongestPause: 3*second + ms}},
+		{SlowerJob, Experience{JobTime: second}, Experience{JobTime: 3 * second}, Experience{JobTime: 3*second + ms}},
+	} {
+		if c.harm.isSuffered(c.similar, c.twin) || !c.harm.isSuffered(c.worse, c.twin) {
+			t.Errorf("%s, beside a twin for which %v", c.harm, c.twin)
+		}
+	}
+	if SlowerJob.isSuffered(Experience{JobTime: time.Hour}, Experience{Failures: 1}) {
+		t.Error("a slow job is worse than one that failed")
+	}
+}
+
+// pairWith has one failed request, of the client at this position. With a negative position, nothing fails.
+func pairWith(situation Situation, position int, cause string) Pair {
+	outcome := func() Outcome { return Outcome{Experiences: make([]Experience, len(situation.Clients)+1)} }
+	pair := Pair{outcome(), outcome()}
+	if position >= 0 {
+		pair.Subject.Experiences[position] = Experience{Requests: 1, Failures: 1, FirstError: cause}
+	}
+	return pair
+}
+
+func TestDifferenceMustShowInFourOfFiveReruns(t *testing.T) {
+	situation := Situation{Clients: []Client{writer}}
+	for shows, expected := range map[string]int{"yyyyy": 1, "ynyyy": 1, "yyyyn": 1, "ynyyn": 0, "nn": 0} {
+		remaining := shows
+		play := func(Situation) (Pair, error) {
+			position := strings.Index("y", remaining[:1])
+			remaining = remaining[1:]
+			return pairWith(situation, position, ""), nil
+		}
+		confirmed, err := confirm(play, differences(situation, pairWith(situation, 0, "")))
+		if err != nil || len(confirmed) != expected || remaining != "" {
+			t.Errorf("%s: %d findings, %q was not run, %v", shows, len(confirmed), remaining, err)
+		}
+	}
+}
+
+func TestDifferenceDoesNotCountIfEtcdWasShortOfMemory(t *testing.T) {
+	situation := Situation{Cluster: limited(1, 300), Clients: []Client{writer}}
+	for peakMiB, expected := range map[int]int{200: 1, 201: 0} {
+		pair := pairWith(situation, 0, "")
+		pair.Twin.PeakMiB = peakMiB
+		if found := differences(situation, pair); len(found) != expected {
+			t.Errorf("%d MiB: %v", peakMiB, found)
+		}
+	}
+	pair := pairWith(situation, 0, "")
+	pair.Twin.Experiences[1].HasBrokenDown = true
+	if found := differences(situation, pair); len(found) != 0 {
+		t.Errorf("etcd was killed: %v", found)
+	}
+}
+
+func TestShrinkingKeepsOnlyWhatTheHarmNeeds(t *testing.T) {
+	victim, cause := Client{Library: GRPC}, Spell{Fault: Paused}
+	situation := Situation{
+		Cluster: Cluster{Members: 3, TLS: true, Limits: Limits{MemoryMiB: 256}},
+		Spells:  []Spell{{Fault: SlowDisks}, cause, {Fault: Isolated}}, Clients: []Client{writer, victim, writer},
+	}
+	play := func(s Situation) (Pair, error) {
+		if !slices.Contains(s.Spells, cause) || s.Cluster.MemoryMiB == 0 {
+			return pairWith(s, -1, ""), nil
+		}
+		return pairWith(s, slices.Index(s.Clients, victim), ""), nil
+	}
+	shrunk, err := shrink(play, differences(situation, pairWith(situation, 1, ""))[0])
+	expected := Situation{Cluster: limited(3, 256), Spells: []Spell{cause}, Clients: []Client{victim}}
+	if err != nil || !reflect.DeepEqual(shrunk.Situation, expected) || shrunk.Client() != victim {
+		t.Errorf("%v, %v", shrunk, err)
+	}
+}
+
+func TestKnownFailureHidesNoOtherFinding(t *testing.T) {
+	situation := Situation{Clients: []Client{writer}}
+	classOf := func(cause string, harm Harm) string {
+		return classify(Finding{situation, 0, harm, pairWith(situation, 0, cause)})
+	}
+	if name := classOf("etcdserver: too many requests", FailedRequests); name != refused {
+		t.Errorf("a refusal is %q", name)
+	}
+	// None of these has a known cause on a healthy cluster.
+	for cause, harm := range map[string]Harm{"request timed out": FailedRequests, diversionError: FailedRequests, "too many requests": LostWrite} {
+		if name := classOf(cause, harm); name != "" {
+			t.Errorf("%q passes for %s", cause, name)
+		}
+	}
+}
+
+func TestEveryKnownFailureIsPinnedAndDocumented(t *testing.T) {
+	page, err := os.ReadFile("../../../../docs/internals/twin.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, failure := range knownFailures {
+		isPinned := slices.ContainsFunc(pins, func(p pin) bool { return p.failure == failure.name })
+		if isDocumented := strings.Contains(string(page), "`"+failure.name+"`"); !isPinned || !isDocumented {
+			t.Errorf("%s: pinned %t, documented %t", failure.name, isPinned, isDocumented)
+		}
+	}
+}
+
+func TestSlowestSpellSetsTheDelay(t *testing.T) {
+	situation := Situation{Cluster: three, Spells: []Spell{
+		{Length: 3 * turn, Fault: SlowDisksInTurn, Fsync: 100 * ms},
+		{Start: -leadIn, Length: leadIn + 2*turn, Fault: SlowDisk, Member: 1, Fsync: second, OnlyWAL: true},
+	}}
+	for _, c := range []struct {
+		member   int
+		at       time.Duration
+		expected fsyncDelays
+	}{
+		{0, -second, fsyncDelays{}},
+		{1, -second, fsyncDelays{wal: second}},
+		{0, 0, fsyncDelays{100 * ms, 100 * ms}},
+		{0, turn, fsyncDelays{}},
+		{1, turn, fsyncDelays{second, 100 * ms}},
+		{0, 3 * turn, fsyncDelays{}},
+	} {
+		if delays := situation.fsyncDelay(c.member, c.at); delays != c.expected {
+			t.Errorf("member %d at %v: %v", c.member, c.at, delays)
+		}
+	}
+}
