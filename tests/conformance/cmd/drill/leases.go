@@ -5,7 +5,7 @@ import (
 	"flag"
 
 	"detcd.io/conformance/internal/leases"
-	"detcd.io/conformance/internal/pair"
+	"detcd.io/conformance/internal/twin"
 )
 
 func leaseDrill(flags *flag.FlagSet) func(context.Context, config) error {
@@ -16,6 +16,8 @@ func leaseDrill(flags *flag.FlagSet) func(context.Context, config) error {
 		if other != "" {
 			cfg.etcd = other
 		}
-		return leases.Run(ctx, pair.Binaries{Detcd: cfg.detcd, Etcd: cfg.etcd}, cfg.dir, cfg.only, *withEtcd)
+		return cfg.onSite(func(site *twin.Site, servers twin.Servers) error {
+			return leases.Run(ctx, site, servers, cfg.only, *withEtcd)
+		})
 	}
 }

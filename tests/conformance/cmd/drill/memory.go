@@ -5,16 +5,15 @@ import (
 	"flag"
 
 	"detcd.io/conformance/internal/memory"
+	"detcd.io/conformance/internal/twin"
 )
 
 func memoryDrill(flags *flag.FlagSet) func(context.Context, config) error {
 	scale := flags.Int("scale", 1, "multiplies the size of each scenario")
 	withEtcd := flags.Bool("with-etcd", true, "also run each scenario against etcd")
 	return func(ctx context.Context, cfg config) error {
-		options := memory.Options{Detcd: cfg.detcd, Dir: cfg.dir, Only: cfg.only, Scale: *scale}
-		if *withEtcd {
-			options.Etcd = cfg.etcd
-		}
-		return memory.Run(ctx, options)
+		return cfg.onSite(func(site *twin.Site, servers twin.Servers) error {
+			return memory.Run(ctx, site, servers, memory.Options{Only: cfg.only, Scale: *scale, WithEtcd: *withEtcd})
+		})
 	}
 }

@@ -6,8 +6,8 @@ import (
 	"flag"
 	"strings"
 
-	"detcd.io/conformance/internal/pair"
 	"detcd.io/conformance/internal/sick"
+	"detcd.io/conformance/internal/twin"
 )
 
 func sickMemberDrill(flags *flag.FlagSet) func(context.Context, config) error {
@@ -15,7 +15,9 @@ func sickMemberDrill(flags *flag.FlagSet) func(context.Context, config) error {
 	var other string
 	flags.Func("other", "the `path` of a program to use in place of etcd, such as an earlier detcd", executableFlag(&other))
 	return func(ctx context.Context, cfg config) error {
-		binaries := pair.Binaries{Detcd: cfg.detcd, Etcd: cmp.Or(other, cfg.etcd)}
-		return sick.Run(ctx, binaries, cfg.dir, cfg.only, strings.Split(*clusters, ","))
+		cfg.etcd = cmp.Or(other, cfg.etcd)
+		return cfg.onSite(func(site *twin.Site, servers twin.Servers) error {
+			return sick.Run(ctx, site, servers, cfg.only, strings.Split(*clusters, ","))
+		})
 	}
 }

@@ -1,26 +1,27 @@
 // Package leases checks that leases survive while etcd's Go client renews them, and measures renewal and expiry rates.
+// It is a preset of the twin harness.
 package leases
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
-	clientv3 "go.etcd.io/etcd/client/v3"
-
-	"detcd.io/conformance/internal/ensemble"
-	"detcd.io/conformance/internal/pair"
-	"detcd.io/conformance/internal/process"
-	"detcd.io/conformance/internal/slow"
+	"detcd.io/conformance/internal/twin"
 )
 
-const ms = time.Millisecond
+const (
+	ms = time.Millisecond
+	// The first restart begins after firstRestart, and each has restartInterval to finish.
+	firstRestart, restartInterval = 3 * time.Second, 8 * time.Second
+	// After the last disruption, leases are renewed for their TTL and this much longer.
+	aftermath = 10 * time.Second
+	// grantsAtOnce keeps the grants from being an overload of their own.
+	grantsAtOnce = 200
+)
 
 type scenario struct {
 	name string
@@ -33,7 +34,7 @@ type scenario struct {
 	roundTrip, fsync, leaderFsync time.Duration
 	restarts, transfers           int
 	// measure, if set, replaces the check that all leases survive.
-	measure func(*stage, context.Context) (string, error)
+	measure func(stage, context.Context) (string, error)
 }
 
 var scenarios = []scenario{
@@ -47,20 +48,12 @@ var scenarios = []scenario{
 	{name: "rolling", kinds: "ddd", streams: 10, leases: 10_000, ttl: 15, restarts: 3, transfers: 20},
 	{name: "rolling-slow", kinds: "ddd", streams: 10, leases: 10_000, ttl: 15, restarts: 3, transfers: 20, roundTrip: 100 * ms, fsync: 10 * ms},
 	{name: "rolling-large", kinds: "ddd", streams: 10, leases: 100_000, ttl: 15, restarts: 3, transfers: 20},
-	{name: "renewal-rate", kinds: "ddd", streams: 10, leases: 100_000, ttl: 200, measure: (*stage).renewalRate},
-	{name: "expiry-rate", kinds: "ddd", streams: 1, leases: 40_000, ttl: 40, measure: (*stage).expiryRate},
-}
-
-// stage is a scenario with its running cluster.
-type stage struct {
-	scenario
-	cluster *ensemble.Cluster
-	network slow.Network
-	disks   []slow.Disk
+	{name: "renewal-rate", kinds: "ddd", streams: 10, leases: 100_000, ttl: 200, measure: stage.renewalRate},
+	{name: "expiry-rate", kinds: "ddd", streams: 1, leases: 40_000, ttl: 40, measure: stage.expiryRate},
 }
 
 // Run runs the scenarios in the comma-separated list only, or all. etcd's results are printed, and fail nothing.
-func Run(ctx context.Context, binaries pair.Binaries, dir, only string, withEtcd bool) error {
+func Run(ctx context.Context, site *twin.Site, servers twin.Servers, only string, withEtcd bool) error {
 	selected := scenarios
 	if only != "" {
 		selected = nil
@@ -73,7 +66,7 @@ func Run(ctx context.Context, binaries pair.Binaries, dir, only string, withEtcd
 		}
 	}
 	report := func(s scenario, program string) error {
-		result, err := (&stage{scenario: s}).run(ctx, binaries, dir)
+		result, err := s.run(ctx, site, servers)
 		if err != nil {
 			result, err = err.Error(), fmt.Errorf("%s: %w", s.name, err)
 		}
@@ -94,71 +87,67 @@ func Run(ctx context.Context, binaries pair.Binaries, dir, only string, withEtcd
 	return errors.Join(errs...)
 }
 
-func (s *stage) run(ctx context.Context, binaries pair.Binaries, parent string) (string, error) {
-	ctx, cancel := context.WithTimeout(ctx, 5*time.Minute)
+func (s scenario) run(ctx context.Context, site *twin.Site, servers twin.Servers) (result string, err error) {
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Minute)
 	defer cancel()
-	dir, err := os.MkdirTemp(parent, s.name+"-"+s.kinds)
+	lineup, err := servers.Lineup(s.kinds)
 	if err != nil {
-		return "", err
-	}
-	defer s.network.Close()
-	s.cluster, err = ensemble.FoundPrepared(binaries, s.kinds, dir, func(member *process.Member) error {
-		if s.fsync+s.leaderFsync > 0 {
-			disk, err := slow.NewDisk(member, dir)
-			if err != nil {
-				return err
-			}
-			s.disks = append(s.disks, disk)
-		}
-		if s.roundTrip > 0 {
-			return s.network.Add(member)
-		}
-		return nil
-	})
-	if err != nil {
-		return "", err
-	}
-	defer s.cluster.End()
-	if err := s.cluster.Lead(ctx, s.cluster.Members[0]); err != nil {
 		return "", err
 	}
 	if s.measure != nil {
-		return s.measure(s, ctx)
+		situation := twin.Situation{Cluster: twin.Cluster{Members: len(lineup), OnLoopback: true}}
+		err = site.Host(ctx, situation, lineup, func(cluster twin.Stage) (err error) {
+			result, err = s.measure(stage{s, cluster}, ctx)
+			return err
+		})
+		return result, err
 	}
-	return s.survive(ctx)
+	outcome, err := site.Play(ctx, s.situation(), lineup...)
+	if err == nil {
+		err = outcome.Breakdown()
+	}
+	if err != nil {
+		return "", err
+	}
+	// A lease is kept if its key still exists at the end, and its client has not given it up.
+	kept := 0
+	for _, experience := range outcome.Experiences {
+		kept += experience.Streams - experience.LostLeases
+	}
+	result = fmt.Sprintf("kept %d of %d leases", kept, s.leases)
+	if kept < s.leases {
+		return "", errors.New(result)
+	}
+	return result, nil
 }
 
-// grant grants all leases, and calls granted for each, concurrently.
-func (s *stage) grant(ctx context.Context, granted func(index int, id clientv3.LeaseID) error) error {
-	const workers = 200
-	return concurrently(workers, func(worker int) error {
-		for index := worker; index < s.leases; index += workers {
-			lease, err := s.cluster.Members[0].Client.Grant(ctx, s.ttl)
-			if err == nil {
-				err = granted(index, lease.ID)
-			}
-			if err != nil {
-				return fmt.Errorf("grant: %w", err)
-			}
-		}
-		return nil
-	})
-}
-
-// concurrently runs count calls of work, and returns one of their errors.
-func concurrently(count int, work func(int) error) error {
-	errs := make([]error, count)
-	var group sync.WaitGroup
-	for index := range count {
-		group.Go(func() { errs[index] = work(index) })
+// situation restarts the members one after another, and then moves the leader.
+func (s scenario) situation() twin.Situation {
+	situation := twin.Situation{Cluster: twin.Cluster{Members: len(s.kinds), RoundTrip: s.roundTrip}}
+	ttl := time.Duration(s.ttl) * time.Second
+	for index := range s.streams {
+		situation.Clients = append(situation.Clients, twin.Client{
+			Library: twin.Go, Route: twin.OneMemberThenAll, Member: index % len(s.kinds),
+			Work: twin.Work{Kind: twin.RenewedLeases, Count: s.leases / s.streams, Workers: grantsAtOnce, TTL: ttl},
+		})
 	}
-	group.Wait()
-	return cmp.Or(errs...)
-}
-
-func sleep(ctx context.Context, duration time.Duration) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(duration):
+	var spells []twin.Spell
+	var end time.Duration
+	for member := range s.restarts {
+		end = firstRestart + time.Duration(member)*restartInterval
+		spells = append(spells, twin.Spell{Fault: twin.Stopped, Member: member, Start: end})
 	}
+	if s.transfers > 0 {
+		moves := twin.Spell{Fault: twin.LeaderMoves, Start: end + restartInterval, Length: time.Duration(s.transfers) * time.Second}
+		spells, end = append(spells, moves), moves.Start+moves.Length
+	}
+	situation.Load = end + ttl + aftermath
+	if s.fsync > 0 {
+		spells = append(spells, twin.Spell{Fault: twin.SlowDisks, Fsync: s.fsync, Length: situation.Load})
+	}
+	if s.leaderFsync > 0 {
+		spells = append(spells, twin.Spell{Fault: twin.SlowDisk, Fsync: s.leaderFsync, Length: situation.Load})
+	}
+	situation.Spells = spells
+	return situation
 }

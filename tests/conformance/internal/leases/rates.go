@@ -1,18 +1,26 @@
 package leases
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"sync"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"detcd.io/conformance/internal/ensemble"
+	"detcd.io/conformance/internal/twin"
 )
 
+// stage is a scenario with its running cluster.
+type stage struct {
+	scenario
+	cluster twin.Stage
+}
+
 // renewalRate renews every lease once at the leader, and once at a follower.
-func (s *stage) renewalRate(ctx context.Context) (string, error) {
+func (s stage) renewalRate(ctx context.Context) (string, error) {
 	ids := make([]clientv3.LeaseID, s.leases)
 	if err := s.grant(ctx, func(index int, id clientv3.LeaseID) error { ids[index] = id; return nil }); err != nil {
 		return "", err
@@ -20,7 +28,7 @@ func (s *stage) renewalRate(ctx context.Context) (string, error) {
 	var rates [2]float64
 	for index := range rates {
 		started := time.Now()
-		if err := s.renewAll(ctx, s.cluster.Members[index], ids); err != nil {
+		if err := s.renewAll(ctx, s.cluster.Client(index), ids); err != nil {
 			return "", err
 		}
 		rates[index] = float64(s.leases) / time.Since(started).Seconds()
@@ -29,9 +37,9 @@ func (s *stage) renewalRate(ctx context.Context) (string, error) {
 }
 
 // renewAll sends the renewals without waiting for responses, as etcd's client does.
-func (s *stage) renewAll(ctx context.Context, member *ensemble.Member, ids []clientv3.LeaseID) error {
+func (s stage) renewAll(ctx context.Context, client *clientv3.Client, ids []clientv3.LeaseID) error {
 	return concurrently(s.streams, func(first int) error {
-		stream, err := pb.NewLeaseClient(member.Client.ActiveConnection()).LeaseKeepAlive(ctx)
+		stream, err := pb.NewLeaseClient(client.ActiveConnection()).LeaseKeepAlive(ctx)
 		if err != nil {
 			return err
 		}
@@ -54,8 +62,8 @@ func (s *stage) renewAll(ctx context.Context, member *ensemble.Member, ids []cli
 }
 
 // expiryRate lets leases with one key each expire together, while one client writes.
-func (s *stage) expiryRate(ctx context.Context) (string, error) {
-	client, ids := s.cluster.Members[0].Client, make([]clientv3.LeaseID, s.leases)
+func (s stage) expiryRate(ctx context.Context) (string, error) {
+	client, ids := s.cluster.Client(0), make([]clientv3.LeaseID, s.leases)
 	err := s.grant(ctx, func(index int, id clientv3.LeaseID) error {
 		ids[index] = id
 		_, err := client.Put(ctx, fmt.Sprint("leased/", index), "", clientv3.WithLease(id))
@@ -65,7 +73,7 @@ func (s *stage) expiryRate(ctx context.Context) (string, error) {
 		return "", err
 	}
 	due := time.Now().Add(time.Duration(s.ttl) * time.Second)
-	if err := s.renewAll(ctx, s.cluster.Members[0], ids); err != nil {
+	if err := s.renewAll(ctx, s.cluster.Client(0), ids); err != nil {
 		return "", err
 	}
 	sleep(ctx, time.Until(due))
@@ -83,5 +91,39 @@ func (s *stage) expiryRate(ctx context.Context) (string, error) {
 			return fmt.Sprintf("%.0f expiries/s; the slowest of %d puts took %v", rate, puts, slowest.Round(ms)), nil
 		}
 		sleep(ctx, 10*ms)
+	}
+}
+
+// grant grants all leases, and calls granted for each, concurrently.
+func (s stage) grant(ctx context.Context, granted func(index int, id clientv3.LeaseID) error) error {
+	return concurrently(grantsAtOnce, func(worker int) error {
+		for index := worker; index < s.leases; index += grantsAtOnce {
+			lease, err := s.cluster.Client(0).Grant(ctx, s.ttl)
+			if err == nil {
+				err = granted(index, lease.ID)
+			}
+			if err != nil {
+				return fmt.Errorf("grant: %w", err)
+			}
+		}
+		return nil
+	})
+}
+
+// concurrently runs count calls of work, and returns one of their errors.
+func concurrently(count int, work func(int) error) error {
+	errs := make([]error, count)
+	var group sync.WaitGroup
+	for index := range count {
+		group.Go(func() { errs[index] = work(index) })
+	}
+	group.Wait()
+	return cmp.Or(errs...)
+}
+
+func sleep(ctx context.Context, duration time.Duration) {
+	select {
+	case <-ctx.Done():
+	case <-time.After(duration):
 	}
 }

@@ -134,8 +134,7 @@ func overwriteAndRestart(ctx context.Context, s *harness) error {
 	if _, err := overwrite(ctx, s); err != nil {
 		return err
 	}
-	s.stop()
-	return s.start()
+	return s.cluster.Crash(0)
 }
 
 // sendEmptyOperations sends s.scale concurrent 2 MB transactions of a million empty operations each.

@@ -1,29 +1,25 @@
-// Package overload offers a cluster more requests than it can serve, and measures what etcd's Go client gets.
+// Package overload offers a cluster more requests than it can serve, and measures what etcd's Go client gets. It
+// is a preset of the twin harness, with a load of its own.
 package overload
 
 import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"regexp"
 	"runtime/debug"
 	"slices"
 	"strings"
-	"syscall"
 	"time"
 
-	"detcd.io/conformance/internal/ensemble"
-	"detcd.io/conformance/internal/pair"
-	"detcd.io/conformance/internal/slow"
+	"detcd.io/conformance/internal/twin"
 )
 
 // A bottleneck limits each member.
 type bottleneck struct {
-	name     string
-	cores    float64
-	diskRate int
-	request  request
+	name    string
+	limits  twin.Limits
+	request request
 	// loop is the number of clients that measure the capacity.
 	loop  int
 	loads []load
@@ -43,17 +39,17 @@ var (
 	twice, four, eight = load{"2x", 2, 0}, load{"4x", 4, 0}, load{"8x", 8, 0}
 
 	bottlenecks = []bottleneck{
-		{name: "cpu", cores: 0.1, request: mixed, loop: 1000, loads: []load{twice, four, eight, {"stall", 0.8, 10 * time.Second}}, required: 2},
-		{name: "disk", diskRate: 3 << 20, request: mixed, loop: 1000, loads: []load{four, eight}, required: 8},
-		{name: "apply", cores: 0.3, request: costlyTxn, loop: 100, loads: []load{four}, required: 2},
-		{name: "uploads", cores: 0.1, request: largePut, loop: 12, loads: []load{twice}, required: 2},
-		{name: "lists", cores: 0.2, request: list, loop: 12, loads: []load{twice}, required: 2},
+		{name: "cpu", limits: twin.Limits{Cores: 0.1}, request: mixed, loop: 1000, loads: []load{twice, four, eight, {"stall", 0.8, 10 * time.Second}}, required: 2},
+		{name: "disk", limits: twin.Limits{WriteBytesPerSecond: 3 << 20}, request: mixed, loop: 1000, loads: []load{four, eight}, required: 8},
+		{name: "apply", limits: twin.Limits{Cores: 0.3}, request: costlyTxn, loop: 100, loads: []load{four}, required: 2},
+		{name: "uploads", limits: twin.Limits{Cores: 0.1}, request: largePut, loop: 12, loads: []load{twice}, required: 2},
+		{name: "lists", limits: twin.Limits{Cores: 0.2}, request: list, loop: 12, loads: []load{twice}, required: 2},
 	}
 )
 
 // Run prints a Markdown row for each CLUSTER/LIMIT/LOAD that matches only. A cluster has one letter per member: d for
 // detcd, e for etcd.
-func Run(ctx context.Context, binaries pair.Binaries, dir, only string, clusters []string) error {
+func Run(ctx context.Context, site *twin.Site, servers twin.Servers, only string, clusters []string) error {
 	selected, err := regexp.Compile(only)
 	if err != nil {
 		return err
@@ -69,7 +65,7 @@ func Run(ctx context.Context, binaries pair.Binaries, dir, only string, clusters
 				return !selected.MatchString(kinds + "/" + b.name + "/" + l.name)
 			})
 			if len(loads) > 0 {
-				errs = append(errs, b.runAll(ctx, binaries, dir, kinds, loads))
+				errs = append(errs, b.runAll(ctx, site, servers, kinds, loads))
 			}
 		}
 	}
@@ -80,11 +76,15 @@ func Run(ctx context.Context, binaries pair.Binaries, dir, only string, clusters
 }
 
 // runAll first measures the capacity, with a closed loop.
-func (b bottleneck) runAll(ctx context.Context, binaries pair.Binaries, dir, kinds string, loads []load) (failed error) {
+func (b bottleneck) runAll(ctx context.Context, site *twin.Site, servers twin.Servers, kinds string, loads []load) (failed error) {
+	lineup, err := servers.Lineup(kinds)
+	if err != nil {
+		return err
+	}
 	var capacity float64
 	for _, l := range append([]load{{name: "closed"}}, loads...) {
 		name := kinds + "/" + b.name + "/" + l.name
-		r, err := b.run(ctx, binaries, dir, kinds, l, capacity)
+		r, err := b.run(ctx, site, lineup, l, capacity)
 		if err != nil {
 			return fmt.Errorf("%s: %w", name, err)
 		}
@@ -101,42 +101,25 @@ func (b bottleneck) runAll(ctx context.Context, binaries pair.Binaries, dir, kin
 	return failed
 }
 
-func (b bottleneck) run(ctx context.Context, binaries pair.Binaries, parent, kinds string, l load, capacity float64) (result, error) {
+func (b bottleneck) run(ctx context.Context, site *twin.Site, lineup []twin.Server, l load, capacity float64) (r result, err error) {
 	ctx, cancel := context.WithTimeout(ctx, 3*time.Minute)
 	defer cancel()
-	dir, err := os.MkdirTemp(parent, kinds+"-"+b.name+"-"+l.name+"-")
-	if err != nil {
-		return result{}, err
-	}
-	cluster, err := ensemble.Found(binaries, kinds, dir)
-	if err != nil {
-		return result{}, err
-	}
-	defer cluster.End()
-	clients, err := connect(ctx, cluster.KeepAddresses())
-	defer clients.close()
-	if err != nil {
-		return result{}, err
-	}
-	for _, member := range cluster.Members {
-		release, err := b.limit(member.PID(), dir)
-		if err != nil {
-			return result{}, err
-		}
-		defer release()
-	}
+	situation := twin.Situation{Cluster: twin.Cluster{Members: len(lineup), OnLoopback: true}}
 	if l.stall > 0 {
-		for _, member := range cluster.Members {
-			time.AfterFunc(warmUp, func() { _ = member.Signal(syscall.SIGSTOP) })
-			time.AfterFunc(warmUp+l.stall, func() { _ = member.Signal(syscall.SIGCONT) })
+		for member := range lineup {
+			situation.Spells = append(situation.Spells, twin.Spell{Fault: twin.Paused, Member: member, Start: warmUp, Length: l.stall})
 		}
 	}
-	return clients.measure(ctx, b, l, l.factor*capacity), ctx.Err()
-}
-
-func (b bottleneck) limit(pid int, dir string) (func(), error) {
-	if b.diskRate > 0 {
-		return slow.LimitWrites(pid, dir, b.diskRate)
-	}
-	return slow.LimitCPU(pid, b.cores)
+	err = site.Host(ctx, situation, lineup, func(cluster twin.Stage) error {
+		clients, err := connect(ctx, cluster.URLs())
+		defer clients.close()
+		if err := errors.Join(err, cluster.Limit(b.limits)); err != nil {
+			return err
+		}
+		return cluster.UnderFaults(func() error {
+			r = clients.measure(ctx, b, l, l.factor*capacity)
+			return nil
+		})
+	})
+	return r, err
 }

@@ -1,49 +1,75 @@
-// Package sick measures what etcd's Go client sees while one member has a slow disk or a broken link.
+// Package sick measures what etcd's Go client sees while one member has a slow disk or a broken link. It is a preset of
+// the twin harness.
 package sick
 
 import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"regexp"
 	"slices"
 	"strings"
 	"time"
 
-	"detcd.io/conformance/internal/ensemble"
-	"detcd.io/conformance/internal/pair"
-	"detcd.io/conformance/internal/process"
-	"detcd.io/conformance/internal/slow"
+	"detcd.io/conformance/internal/twin"
 )
 
-const ms, hang = time.Millisecond, time.Hour
+const (
+	ms, hang = time.Millisecond, time.Hour
+	// rate is that of the puts, and that of the linearizable gets, per second.
+	rate     = 150
+	deadline = 2 * time.Second
+	// There are this many watchers, and this many holders of a lease.
+	holders, ttl = 6, 10 * time.Second
+	// The fault begins after warmUp. The observed time begins after grace more.
+	warmUp, grace, observed = time.Second, 5 * time.Second, 10 * time.Second
+	// largePacketBytes is the smallest IP packet with over 300 bytes of data.
+	largePacketBytes = 301 + 52
+)
 
 type fault struct {
-	name       string
-	wal, store time.Duration
-	// peers is the number of peers to which packets from minBytes on are dropped, starting with the leader.
-	peers, minBytes            int
-	onlyOutgoing, followerOnly bool
+	name string
+	// spell is nil if nothing goes wrong. The situation sets its member and its time.
+	spell        *twin.Spell
+	followerOnly bool
 }
-
-const allPeers = 9
 
 var faults = []fault{
 	{name: "none", followerOnly: true},
-	{name: "fsync-200ms", wal: 200 * ms, store: 200 * ms},
-	{name: "fsync-900ms", wal: 900 * ms, store: 900 * ms},
-	{name: "fsync-hangs", wal: hang, store: hang},
-	{name: "store-hangs", store: hang},
-	{name: "isolated", peers: allPeers},
-	{name: "cut-from-leader", peers: 1, followerOnly: true},
-	{name: "large-packets", peers: allPeers, minBytes: 301},
-	{name: "large-packets-out", peers: allPeers, minBytes: 301, onlyOutgoing: true},
+	{name: "fsync-200ms", spell: &twin.Spell{Fault: twin.SlowDisk, Fsync: 200 * ms}},
+	{name: "fsync-900ms", spell: &twin.Spell{Fault: twin.SlowDisk, Fsync: 900 * ms}},
+	{name: "fsync-hangs", spell: &twin.Spell{Fault: twin.SlowDisk, Fsync: hang}},
+	{name: "store-hangs", spell: &twin.Spell{Fault: twin.SlowDisk, Fsync: hang, OnlyStore: true}},
+	{name: "isolated", spell: &twin.Spell{Fault: twin.Isolated}},
+	{name: "cut-from-leader", spell: &twin.Spell{Fault: twin.Isolated, OnlyToLeader: true}, followerOnly: true},
+	{name: "large-packets", spell: &twin.Spell{Fault: twin.Isolated, MinBytes: largePacketBytes}},
+	{name: "large-packets-out", spell: &twin.Spell{Fault: twin.Isolated, MinBytes: largePacketBytes, OnlyOutgoing: true}},
+}
+
+func (f fault) situation(members, victim int) twin.Situation {
+	s := twin.Situation{Cluster: twin.Cluster{Members: members}, Grace: warmUp + grace, Load: warmUp + grace + observed}
+	if f.spell != nil {
+		spell := *f.spell
+		// The fault outlasts the last deadline, so that no request succeeds only because it was healed.
+		spell.Member, spell.Start, spell.Length = victim, warmUp, grace+observed+deadline
+		s.Spells = []twin.Spell{spell}
+	}
+	s.Clients = []twin.Client{
+		{Library: twin.Go, Deadline: deadline, Work: twin.Work{Kind: twin.Puts, Count: rate, Bytes: 400}},
+		{Library: twin.Go, Deadline: deadline, Work: twin.Work{Kind: twin.Gets, Count: rate}},
+	}
+	// Starting at one endpoint spreads the streams evenly.
+	for index := range holders {
+		for _, work := range []twin.Work{{Kind: twin.BusyWatch, Count: 1}, {Kind: twin.RenewedLeases, Count: 1, TTL: ttl}} {
+			s.Clients = append(s.Clients, twin.Client{Library: twin.Go, Route: twin.OneMemberThenAll, Member: index % members, Work: work})
+		}
+	}
+	return s
 }
 
 // Run prints a Markdown row for each cluster, fault and role whose CLUSTER/FAULT/ROLE matches only. A cluster has one
 // letter per member: d for detcd, e for etcd. A detcd cluster fails the run if it loses requests, leases or events.
-func Run(ctx context.Context, binaries pair.Binaries, dir, only string, clusters []string) error {
+func Run(ctx context.Context, site *twin.Site, servers twin.Servers, only string, clusters []string) error {
 	selected, err := regexp.Compile(only)
 	if err != nil {
 		return err
@@ -51,18 +77,26 @@ func Run(ctx context.Context, binaries pair.Binaries, dir, only string, clusters
 	fmt.Println("| cluster | fault | on | succeeded | p99 | watch lag | leases lost |\n|---|---|---|--:|--:|--:|--:|")
 	var errs []error
 	for _, kinds := range clusters {
+		lineup, err := servers.Lineup(kinds)
+		if err != nil {
+			return err
+		}
 		for _, f := range faults {
 			for victim, role := range []string{"leader", "follower"} {
 				name := kinds + "/" + f.name + "/" + role
-				if victim == 0 && f.followerOnly || !selected.MatchString(name) {
+				if victim == 0 && f.followerOnly || victim >= len(kinds) || !selected.MatchString(name) {
 					continue
 				}
-				r, err := f.run(ctx, binaries, dir, kinds, victim)
+				outcome, err := site.Play(ctx, f.situation(len(kinds), victim), lineup...)
+				if err == nil {
+					err = outcome.Breakdown()
+				}
 				if err != nil {
 					return fmt.Errorf("%s: %w", name, err)
 				}
-				fmt.Printf("| %s | %s | %s | %.1f %% | %d ms | %d ms | %d |\n", kinds, f.name, role, r.percent, r.p99/ms, r.lag/ms, r.lost)
-				if !strings.Contains(kinds, "e") && (r.percent < 99.9 || r.lost > 0 || r.missing > 0) {
+				r := summarize(outcome)
+				fmt.Printf("| %s | %s | %s | %.1f %% | %d ms | %d ms | %d |\n", kinds, f.name, role, r.percent, r.p99/ms, r.lag/ms, r.lostLeases)
+				if !strings.Contains(kinds, "e") && (r.percent < 99.9 || r.lostLeases > 0 || r.watchFailures > 0) {
 					err = fmt.Errorf("%s showed at the clients", name)
 				}
 				errs = append(errs, err)
@@ -75,38 +109,28 @@ func Run(ctx context.Context, binaries pair.Binaries, dir, only string, clusters
 	return errors.Join(errs...)
 }
 
-func (f fault) run(ctx context.Context, binaries pair.Binaries, parent, kinds string, victim int) (result, error) {
-	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute)
-	defer cancel()
-	dir, err := os.MkdirTemp(parent, fmt.Sprint(kinds, "-", f.name, "-", victim, "-"))
-	if err != nil {
-		return result{}, err
+type result struct {
+	percent    float64
+	p99, lag   time.Duration
+	lostLeases int
+	// watchFailures counts ended watches, and the events that did not arrive while the fault lasted.
+	watchFailures int
+}
+
+func summarize(outcome twin.Outcome) (r result) {
+	var requests, failures int
+	var latencies []time.Duration
+	for _, e := range outcome.Experiences {
+		requests += e.Requests
+		failures += e.Failures + e.LostWrites
+		latencies = append(latencies, e.Latencies...)
+		r.lag = max(r.lag, e.WatchLag)
+		r.lostLeases += e.LostLeases
+		r.watchFailures += e.EndedStreams + e.MissedEvents + e.EventsAfterHealing
 	}
-	var network slow.Network
-	var disk slow.Disk
-	var members []*process.Member
-	defer network.Close()
-	cluster, err := ensemble.FoundPrepared(binaries, kinds, dir, func(member *process.Member) (err error) {
-		if len(members) == victim {
-			disk, err = slow.NewDisk(member, dir)
-		}
-		members = append(members, member)
-		if f.peers > 0 {
-			return errors.Join(err, network.Add(member))
-		}
-		return err
-	})
-	if err != nil {
-		return result{}, err
+	r.percent = 100 * float64(requests-failures) / float64(requests)
+	if slices.Sort(latencies); len(latencies) > 0 {
+		r.p99 = latencies[len(latencies)*99/100]
 	}
-	defer cluster.End()
-	defer disk.SetDelay(0)
-	if err := cluster.Lead(ctx, cluster.Members[0]); err != nil {
-		return result{}, err
-	}
-	peers := slices.Delete(slices.Clone(members), victim, victim+1)
-	return measure(ctx, cluster.KeepAddresses(), func() error {
-		network.Drop(slow.Filter{Member: members[victim], Peers: peers[:min(f.peers, len(peers))], MinBytes: f.minBytes, OnlyOutgoing: f.onlyOutgoing})
-		return disk.SetDelays(f.wal, f.store)
-	})
+	return r
 }

@@ -1,4 +1,4 @@
-// Package slow delays the fsyncs and the peer traffic of real members, etcd and detcd alike. Only its cgroups need root.
+// Package slow delays the fsyncs of real members, etcd and detcd alike.
 package slow
 
 import (
