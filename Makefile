@@ -81,10 +81,10 @@ KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2
   mutants model model-large model-explore porcupine porcupine-mutants fuzz fuzz-coverage conformance conformance-etcd \
   build-failpoints failpoints-test robustness \
   conformance-test upstream-tests clients corpus crash-test store-damage crash-images full-disk-test memory-drill upgrade-drill \
-  backup-drill lease-drill sick-drill overload-drill preflight-drill recipes-drill bench-overload bench-sick proxy-drill alert-test alert-drill deploy-test install-test bench bench-kubernetes bench-smoke bench-startup same-answers second-opinion-mutants \
+  backup-drill lease-drill lock-drill sick-drill overload-drill preflight-drill recipes-drill bench-overload bench-sick proxy-drill alert-test alert-drill deploy-test install-test bench bench-kubernetes bench-smoke bench-startup same-answers second-opinion-mutants \
   second-opinion kills full-disks model-larger start-times explore programs bench-raft bench-sick
 .PHONY: release release-test release-check deny portable-test test-quick check-extras mutants-scripted memory-limit-test
-.PHONY: campaign campaign-test mutants-sample soak soak-mutants
+.PHONY: campaign campaign-test mutants-sample soak soak-mutants twin sim-twin
 
 help:
 	@awk -F ':.*## ' '/^##@ / { printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } /^[a-z-]+:.*## / { printf "  %-18s %s\n", $$1, $$2 }' Makefile
@@ -149,7 +149,8 @@ portable-test: ## Test real members on the fallbacks for systems other than Linu
 
 release-check: ## Lint the release scripts and the GitHub workflow (needs mypy, shellcheck and actionlint)
 	mypy --strict --cache-dir target/mypy sim/campaign.py bench/*.py deploy/release tests/deploy/test_release.py tests/deploy/test_kubeadm.py tests/deploy/test_chart*.py tests/deploy/node/*.py
-	shellcheck deploy/*.sh deploy/release/*.sh deploy/release/debian/p* tests/deny.sh tests/rustc.sh sim/tests/mutants-sample.sh tests/deploy/node/*.sh
+	mypy --strict --ignore-missing-imports --cache-dir target/mypy tests/clients/python/twin_driver.py
+	shellcheck tests/clients/install.sh deploy/*.sh deploy/release/*.sh deploy/release/debian/p* tests/deny.sh tests/rustc.sh sim/tests/mutants-sample.sh tests/deploy/node/*.sh
 	actionlint
 
 fix: ## Format, and apply the fixes that clippy suggests
@@ -166,6 +167,9 @@ sim-test: ## Run the simulator's tests and crash-point sweeps (SWEEP_STRIDE; ARG
 	RUSTFLAGS="$(SIM_CFG)" cargo clippy --profile sim --target-dir target/sim -p detcd-sim --no-deps --all-targets -- -D warnings
 	RUSTFLAGS="$(SIM_CFG)" RUSTDOCFLAGS="$(SIM_CFG) -D warnings" cargo doc --profile sim --target-dir target/sim -p detcd-sim --no-deps --quiet
 	RUSTFLAGS="$(SIM_CFG)" cargo test --profile sim --target-dir target/sim -p detcd-sim $(ARGS)
+
+sim-twin: ## Compare N seeds from SEED with and without the automatic policies (CONTROL=1: without them twice; TRACE)
+	$(SIM_ALLOCATOR) RUSTFLAGS="$(SIM_CFG)" SEED=$(SEED) TWINS=$(N) CONTROL=$(or $(CONTROL),0) TRACE=$(or $(TRACE),0) cargo test --profile sim --target-dir target/sim -p detcd-sim --test scenarios twin::drawn -- --nocapture
 
 sim-coverage: ## Measure the line coverage of core in simulation (needs nightly)
 	./sim/tests/coverage.sh
@@ -224,7 +228,7 @@ conformance-etcd: build conformance-test ## Send the same requests to detcd and 
 	cd tests/conformance && go run ./cmd/conformance -detcd $(RELEASE)/detcd -seed $(SEED) -ops $(OPS) -seeds $(SEEDS)
 
 conformance-test: ## Test the conformance harness itself
-	cd tests/conformance && go vet ./... && go test -count=1 ./...
+	cd tests/conformance && ! gofmt -l cmd internal | grep . && go vet ./... && go test -count=1 ./...
 
 build-failpoints: ## Build the programs with failpoints, in target/failpoints
 	$(if $(PREBUILT),@true,cargo build --release --target-dir $(FAILPOINTS_BUILD) -p detcd-ctl -p detcd-server --features detcd-server/failpoints)
@@ -254,6 +258,9 @@ soak: PREVIOUS_PROFILE = release
 soak: build ## Inject overlapping faults for MINUTES (SEED, ONLY, ARGS; MIXED=1: with etcd and PREVIOUS; needs root and weed)
 	$(if $(IS_MIXED),$(BUILD_PREVIOUS))
 	cd tests/conformance && go run ./cmd/drill soak -detcd $(RELEASE)/detcd -seed $(SEED) -duration $(MINUTES)m -only '$(ONLY)' $(if $(IS_MIXED),$(WITH_PREVIOUS)) $(ARGS)
+
+twin: build ## Find clients that do worse than on etcd, for MINUTES (SEED, LIBRARIES, CONTROL, ARGS; ONLY: pinned situations; needs root)
+	cd tests/conformance && go run ./cmd/drill twin -detcd $(RELEASE)/detcd -seed $(SEED) -duration $(MINUTES)m -only '$(value ONLY)' $(if $(LIBRARIES),-libraries $(LIBRARIES)) $(if $(filter-out 0,$(CONTROL)),-control) $(ARGS)
 
 soak-mutants: ## Check that the soak test fails on binaries with an injected bug
 	$(if $(PREBUILT),@true,RUSTFLAGS="--cfg mutants" cargo build --release --target-dir target/mutants -p detcd-ctl -p detcd-server)
@@ -289,6 +296,9 @@ upgrade-drill: build ## Upgrade from etcd and the PREVIOUS detcd under load, and
 
 lease-drill: build ## Renew many leases through restarts, slow disks and slow links, beside etcd (ONLY, ARGS)
 	cd tests/conformance && go run ./cmd/drill leases -detcd $(RELEASE)/detcd $(if $(ONLY),-only $(ONLY)) $(ARGS)
+
+lock-drill: build ## Retry Lock and Campaign with short deadlines for MINUTES, while the leader changes (ARGS)
+	cd tests/conformance && go run ./cmd/drill locks -detcd $(RELEASE)/detcd -duration $(MINUTES)m $(ARGS)
 
 sick-drill: build ## Measure what clients see of a slow disk or a broken link on one member, beside etcd (ONLY, ARGS)
 	cd tests/conformance && go run ./cmd/drill sick -detcd $(RELEASE)/detcd $(if $(ONLY),-only '$(ONLY)') $(ARGS)

@@ -52,6 +52,8 @@ jobs:
           - soak-mutants
           - robustness RUNS=100
           - upstream-tests
+          - twin MINUTES=120
+          - sim-twin N=2000
     steps:
       - uses: actions/checkout@v4
         # The mixed mode builds an earlier revision.
@@ -67,7 +69,7 @@ jobs:
       - run: rustup toolchain install 1.95.0 --profile minimal && rustup default 1.95.0
       - run: |
           mkdir /tmp/run
-          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" TMPDIR=/tmp/run make ${{ matrix.target }} "SEED=$GITHUB_RUN_NUMBER"
+          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" TMPDIR=/tmp/run make ${{ matrix.target }} "SEED=${GITHUB_RUN_NUMBER}0000"
       - if: failure()
         run: sudo tar --create --sparse --zstd --file failure.tar.zst --directory /tmp run
       - if: failure()
