@@ -23,8 +23,9 @@ pub(super) struct Symptoms {
 impl Symptoms {
     pub(super) fn of(vitals: &Vitals, election: Duration) -> Self {
         let hangs = |latency: Latency| 3 * election / 2 <= latency.running;
-        let above = |latency: Latency, floor| {
-            Some(if hangs(latency) { latency.running } else { latency.sustained }).filter(|figure| floor <= *figure)
+        let above = |latency: Latency, threshold: Duration| {
+            let measured = if hangs(latency) { latency.running } else { latency.sustained };
+            (threshold <= measured).then_some(measured)
         };
         Self {
             wal: above(vitals.wal, election / 10),
@@ -77,7 +78,9 @@ impl Diagnosis<'_> {
 
     /// The part that is slower than that of the peers which would complete a quorum with this member.
     pub(super) fn slow_part(&self) -> Option<Cause> {
-        self.symptoms.cause().filter(|_| (self.quorum() - 1).max(1) <= self.count(|peer| self.is_faster(peer)))
+        let peers_needed = (self.quorum() - 1).max(1);
+        let faster_peers = self.count(|peer| self.is_faster(peer));
+        if peers_needed <= faster_peers { self.symptoms.cause() } else { None }
     }
 
     /// Whether the others can commit without waiting for the slow part. No commit waits for a store.
@@ -112,7 +115,8 @@ impl Diagnosis<'_> {
         if mutated!(IsolatedMemberKeepsClients) {
             return 0 < self.count(serves);
         }
-        0 < self.count(serves) || self.quorum() <= self.count(|peer| *peer == Response::Silent)
+        let may_be_cut_off_from_a_quorum = self.quorum() <= self.count(|peer| *peer == Response::Silent);
+        0 < self.count(serves) || may_be_cut_off_from_a_quorum
     }
 
     /// Whether only this leader's links explain that nothing has committed for so long.

@@ -1,16 +1,47 @@
 //! Finds out whether a member is sick, by comparing it with its peers.
 //!
-//! Invariant: a verdict affects only availability. A wrong one moves leadership or clients, and never changes data.
+//! # The problem
+//!
+//! Raft handles a member that is down. It does not handle one that runs, but has a hung disk or a broken link. That
+//! member keeps its clients, and lets their requests time out. As the leader, it can stall the whole cluster.
+//!
+//! # The model
+//!
+//! No threshold tells a sick member from a healthy one on slow hardware, or from one in an overloaded cluster. A
+//! *symptom*, such as a slow fsync, therefore only makes a member poll its peers. It is *sick* if their reports show
+//! that they do much better. When all members are equally slow, or no quorum is left, none is sick and nothing moves.
+//!
+//! A sick member has a [`Cause`], which is for the operator, and a level of [`Service`], which decides what happens to
+//! its clients. A sick leader may also hand over.
+//!
+//! All durations are multiples of the election timeout, because with it the operator has said how long a delay is
+//! normal.
+//!
+//! # Invariants
+//!
+//! - A verdict affects only availability. A wrong one moves leadership or clients, and never changes data.
+//! - A verdict needs current evidence. A member recovers by itself when its symptoms end.
+//!
+//! # Reading order
 //!
 //! - [`latency`]: how slow the WAL and the store are
-//! - [`monitor`]: when to probe, poll and transfer leadership
-//! - `diagnosis`: what the peers' responses prove
+//! - [`monitor`]: one tick, which calls the next five modules
+//! - `peers`: the polls of the other members
+//! - `diagnosis`: what their responses prove
+//! - `condition`: the cause and the level of service
+//! - `handover`: when a leader gives up leadership
+//! - `link`: when a link counts as repaired
 //! - [`diversion`]: which requests are sent to another endpoint
 
+mod condition;
 mod diagnosis;
 pub mod diversion;
+mod handover;
 pub mod latency;
+mod link;
 pub mod monitor;
+mod peers;
+mod streak;
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -146,27 +177,6 @@ pub struct Report {
     pub wal: Duration,
     pub store: Duration,
     pub cause: Option<Cause>,
-}
-
-impl Report {
-    #[must_use]
-    pub fn encode(self) -> [u64; 5] {
-        let cause = self.cause.map_or(0, |cause| cause as u64 + 1);
-        [self.can_read.into(), self.is_busy.into(), self.wal.as_millis() as u64, self.store.as_millis() as u64, cause]
-    }
-
-    /// Ignores the numbers and causes that later releases may add.
-    #[must_use]
-    pub fn decode(numbers: &[u64]) -> Option<Self> {
-        let [can_read, is_busy, wal, store, cause] = *numbers.first_chunk()?;
-        Some(Self {
-            can_read: can_read != 0,
-            is_busy: is_busy != 0,
-            wal: Duration::from_millis(wal),
-            store: Duration::from_millis(store),
-            cause: Cause::ALL.into_iter().find(|known| *known as u64 + 1 == cause),
-        })
-    }
 }
 
 /// The result of polling a peer.

@@ -4,6 +4,7 @@ pub mod conf_change;
 pub mod downgrade;
 pub mod entry;
 pub mod fuzz;
+pub mod health;
 pub mod json;
 pub mod member;
 mod nested_txn;

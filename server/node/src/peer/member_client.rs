@@ -308,8 +308,7 @@ impl MemberClient for HttpMemberClient {
             for url in urls.iter().filter_map(|url| Url::parse(url).ok()) {
                 match client.send_to(&url, &request).await {
                     Ok((StatusCode::OK | StatusCode::NOT_FOUND, body)) => {
-                        let numbers: Vec<u64> = serde_json::from_slice(&body).unwrap_or_default();
-                        let report = health::Report::decode(&numbers);
+                        let report = detcd_io::codec::health::decode(&body);
                         return Ok(report.map_or(health::Response::Unsupported, health::Response::Report));
                     }
                     Err(error)

@@ -146,7 +146,7 @@ async fn learner_limit<B: Backend>(State(MembersApi(member)): State<MembersApi<B
 }
 
 async fn health_report<B: Backend>(State(MembersApi(member)): State<MembersApi<B>>) -> Response<Body> {
-    ok_response(JSON, serde_json::Value::from(health::report(&member).await.encode()).to_string())
+    ok_response(JSON, detcd_io::codec::health::encode(health::report(&member).await))
 }
 
 async fn backup_status<B: Backend>(State(MembersApi(member)): State<MembersApi<B>>, uri: Uri) -> Response<Body> {
