@@ -15,7 +15,7 @@ impl<B: Backend> Driver<B> {
         if !self.handle.state().policies().is_enabled(Policy::FastFailover) {
             return;
         }
-        let is_supported = |id| id == self.raft.id() || self.network.transport().supports_fast_failover(id);
+        let is_supported = |id| id == self.raft.id() || self.network.transport().capabilities(id).has_fast_failover;
         if !self.raft.configuration().members().all(is_supported) {
             return;
         }

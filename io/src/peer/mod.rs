@@ -113,20 +113,33 @@ pub struct Peer {
     pub urls: Vec<String>,
 }
 
+/// The program that a peer runs.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub enum PeerProgram {
+    /// The peer has not connected yet. Each caller must choose the assumption that is safe for it.
+    #[default]
+    Unknown,
+    Etcd,
+    Detcd,
+}
+
+/// What a peer is and does. No field implies another.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct Capabilities {
+    pub program: PeerProgram,
+    /// Whether it follows the rules of [`detcd_core::raft::failover`].
+    pub has_fast_failover: bool,
+}
+
 /// Sends the driver's messages to peers. No call blocks: if a queue is full, the message is dropped and reported as
 /// [`Incoming::Unreachable`].
 pub trait Transport: Send + Sync + 'static {
     /// Sends a message.
     fn send(&self, to: MemberId, message: Message);
 
-    /// Whether a peer is known to follow the rules of [`detcd_core::raft::failover`].
-    fn supports_fast_failover(&self, _member: MemberId) -> bool {
-        false
-    }
-
-    /// Whether a peer ran etcd when it last opened a stream to this member. False if it has opened none.
-    fn runs_etcd(&self, _member: MemberId) -> bool {
-        false
+    /// What a peer announced when it last opened a stream to this member. The default if it has opened none.
+    fn capabilities(&self, _member: MemberId) -> Capabilities {
+        Capabilities::default()
     }
 
     /// Whether a peer reports that this member has published its attributes, and so has run before. etcd and earlier

@@ -33,7 +33,7 @@ use crate::handle::{Applied, DriverHandle, ProposeError, ReadTimes, Request};
 use crate::limits;
 use crate::marks::Mark;
 use crate::mutants::mutated;
-use crate::peer::Transport;
+use crate::peer::{PeerProgram, Transport};
 use crate::store::Store;
 use crate::store::backend::Backend;
 
@@ -105,7 +105,8 @@ impl<B: Backend> LessorTask<B> {
             tokio::time::sleep(tick).await;
             self.poll_leadership_check();
             self.poll_proposals();
-            let is_beside_etcd = self.store.membership().iter().any(|member| self.transport.runs_etcd(member.id));
+            let runs_etcd = |id| self.transport.capabilities(id).program == PeerProgram::Etcd;
+            let is_beside_etcd = self.store.membership().iter().any(|member| runs_etcd(member.id));
             self.tick(is_beside_etcd);
             if is_beside_etcd {
                 self.clear_stored_checkpoints();

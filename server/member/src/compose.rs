@@ -18,6 +18,7 @@ use detcd_io::fault::Fault;
 use detcd_io::handle::DriverHandle;
 use detcd_io::limits;
 use detcd_io::memory::MemoryBudget;
+use detcd_io::peer::PeerProgram;
 use detcd_io::snapshots::SnapshotEvent;
 use detcd_io::stats::{CommitStats, WalStats};
 use detcd_io::store::Store;
@@ -193,11 +194,11 @@ fn compactor<B: Backend>(
     let (transport, is_checked) =
         (Arc::clone(&network.transport), config.features.compact_hash_check_interval.is_some());
     let bytes_max = config.store.hashed_bytes_max;
-    // Only detcd members support fast failover. The one member that remains is this one.
     let needs_hash = Box::new(move |bytes, membership: &Membership| {
-        bytes <= bytes_max
-            || is_checked
-            || 1 < membership.iter().filter(|member| !transport.supports_fast_failover(member.id)).count()
+        let programs = membership.iter().map(|member| transport.capabilities(member.id).program);
+        // This member is no peer of its own, so its program is always unknown.
+        let may_have_etcd_peer = 1 < programs.filter(|program| *program != PeerProgram::Detcd).count();
+        bytes <= bytes_max || is_checked || may_have_etcd_peer
     });
     Compactor::new(store.clone(), driver.clone(), config.store.compaction_pace, needs_hash, faults)
 }

@@ -10,6 +10,7 @@ use detcd_common::program::VERSION;
 use detcd_core::ids::MemberId;
 use detcd_core::membership::Version;
 use detcd_io::copier::Format;
+use detcd_io::peer::{Capabilities, PeerProgram};
 
 pub(super) const CLUSTER: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 pub(super) const SERVER_VERSION: HeaderName = HeaderName::from_static("x-server-version");
@@ -119,6 +120,12 @@ pub(super) fn add_identity(request: Builder, member: MemberId, cluster: u64, pee
 /// Whether a request comes from etcd, which sends Go's user agent. No detcd release sends one.
 pub(super) fn is_from_etcd(headers: &HeaderMap) -> bool {
     text(headers, &USER_AGENT).is_some_and(|agent| agent.starts_with("Go-http-"))
+}
+
+/// What the sender of a stream request announces.
+pub(super) fn capabilities(headers: &HeaderMap) -> Capabilities {
+    let program = if is_from_etcd(headers) { PeerProgram::Etcd } else { PeerProgram::Detcd };
+    Capabilities { program, has_fast_failover: headers.contains_key(FAST_FAILOVER) }
 }
 
 /// The snapshot format to use for the sender of a request.

@@ -64,7 +64,7 @@ use detcd_io::clock::Instant;
 use detcd_io::copier::{Format, StoreCopy};
 use detcd_io::peer::body_budget::BodyBudget;
 use detcd_io::peer::snapshot_receiver::SnapshotReceiverHandle;
-use detcd_io::peer::{Directory, Inbox, Incoming, Peer, PeerStatus, Transport, limits};
+use detcd_io::peer::{Capabilities, Directory, Inbox, Incoming, Peer, PeerStatus, Transport, limits};
 use detcd_services::task;
 use tokio::sync::watch;
 
@@ -208,12 +208,8 @@ impl Transport for Network {
         }
     }
 
-    fn supports_fast_failover(&self, member: MemberId) -> bool {
-        self.peer(member).is_some_and(|remote| remote.supports_fast_failover())
-    }
-
-    fn runs_etcd(&self, member: MemberId) -> bool {
-        self.peer(member).is_some_and(|remote| remote.runs_etcd())
+    fn capabilities(&self, member: MemberId) -> Capabilities {
+        self.peer(member).map(|remote| remote.capabilities()).unwrap_or_default()
     }
 
     fn is_known_as_started_by(&self, peer: MemberId) -> bool {

@@ -17,7 +17,7 @@ use detcd_io::copier::Format;
 use detcd_io::peer::outbox::Outbox;
 use detcd_io::peer::stream::Kind;
 use detcd_io::peer::stream_writer::{StreamWriter, StreamWriters};
-use detcd_io::peer::{Incoming, limits};
+use detcd_io::peer::{Capabilities, Incoming, limits};
 use detcd_io::stats::add;
 use detcd_services::task;
 use tokio::sync::{Notify, Semaphore, watch};
@@ -84,9 +84,7 @@ struct InboundStreams {
     open: usize,
     since: Option<Instant>,
     /// As announced in the peer's last stream request.
-    supports_fast_failover: bool,
-    /// Whether that request came from etcd.
-    runs_etcd: bool,
+    capabilities: Capabilities,
     /// As announced in the peer's last POST or stream response.
     knows_local_as_started: bool,
 }
@@ -231,20 +229,12 @@ impl Remote {
         InboundStream(self)
     }
 
-    pub(super) fn supports_fast_failover(&self) -> bool {
-        self.inbound.lock().unwrap_or_else(PoisonError::into_inner).supports_fast_failover
+    pub(super) fn capabilities(&self) -> Capabilities {
+        self.inbound.lock().unwrap_or_else(PoisonError::into_inner).capabilities
     }
 
-    pub(super) fn set_supports_fast_failover(&self, is_supported: bool) {
-        self.inbound.lock().unwrap_or_else(PoisonError::into_inner).supports_fast_failover = is_supported;
-    }
-
-    pub(super) fn runs_etcd(&self) -> bool {
-        self.inbound.lock().unwrap_or_else(PoisonError::into_inner).runs_etcd
-    }
-
-    pub(super) fn set_runs_etcd(&self, runs_etcd: bool) {
-        self.inbound.lock().unwrap_or_else(PoisonError::into_inner).runs_etcd = runs_etcd;
+    pub(super) fn set_capabilities(&self, capabilities: Capabilities) {
+        self.inbound.lock().unwrap_or_else(PoisonError::into_inner).capabilities = capabilities;
     }
 
     /// Tells the peer whether this member's membership shows that it has started before.

@@ -157,8 +157,7 @@ fn open_stream(network: &Network, path: &str, headers: &HeaderMap) -> Response<B
         return text(StatusCode::PRECONDITION_FAILED, "to field mismatch\n".to_owned());
     }
     remote.snapshots.set_format(headers::snapshot_format(headers));
-    remote.set_supports_fast_failover(headers.contains_key(headers::FAST_FAILOVER));
-    remote.set_runs_etcd(headers::is_from_etcd(headers));
+    remote.set_capabilities(headers::capabilities(headers));
     let mut response = Response::new(Body::new(remote.attach_stream(kind)));
     remote.announce_started(response.headers_mut());
     // Tells the server to move this connection to the streams task.

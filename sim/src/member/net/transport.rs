@@ -12,7 +12,7 @@ use detcd_core::raft::Message;
 use detcd_io::clock::Instant;
 use detcd_io::copier::{Format, StoreCopy};
 use detcd_io::peer::codec::{self, Decoded, Envelope};
-use detcd_io::peer::{Incoming, Peer, SnapshotBody, SnapshotRefused, Transport};
+use detcd_io::peer::{Capabilities, Incoming, Peer, PeerProgram, SnapshotBody, SnapshotRefused, Transport};
 use detcd_io::repair::MemberIds;
 use prost::Message as _;
 use tokio::sync::oneshot;
@@ -173,14 +173,12 @@ impl Transport for SimTransport {
         self.net.send(self.slot, to, &message);
     }
 
-    fn supports_fast_failover(&self, _: MemberId) -> bool {
-        true
-    }
-
-    fn runs_etcd(&self, member: MemberId) -> bool {
+    fn capabilities(&self, member: MemberId) -> Capabilities {
         let inner = self.net.lock();
         let is_peer = inner.sockets[self.slot].id != member;
-        is_peer && inner.sockets.iter().any(|socket| socket.id == member && socket.poses_as_etcd)
+        let poses_as_etcd = is_peer && inner.sockets.iter().any(|socket| socket.id == member && socket.poses_as_etcd);
+        let program = if poses_as_etcd { PeerProgram::Etcd } else { PeerProgram::Detcd };
+        Capabilities { program, has_fast_failover: true }
     }
 
     fn is_known_as_started_by(&self, peer: MemberId) -> bool {
@@ -190,7 +188,7 @@ impl Transport for SimTransport {
 
     fn members_of(&self, sender: MemberId) -> Option<SenderMembers> {
         let known = MemberIds::of(&*self.membership_of(sender)?).to_known();
-        Some(if self.runs_etcd(sender) {
+        Some(if self.capabilities(sender).program == PeerProgram::Etcd {
             SenderMembers::CurrentOnly(known.current)
         } else {
             SenderMembers::Complete(known)
