@@ -31,7 +31,7 @@
 
 // Suggested reading order:
 // - `entry`, `message`, `input`, `effect`: the data types
-// - `role`, `elect`, `failover`, `transfer`: leadership
+// - `role`, `elect`, `campaign`, `failover`, `transfer`: leadership
 // - `replicate`, `progress`: replication on the leader
 // - `follow`: replication on the follower
 // - `snapshot`, `coalesce`: used on both sides
@@ -41,6 +41,7 @@
 // - `read`, `forward`, `held`: client requests on any member
 // - `invariants`: assertions checked between steps
 
+pub mod campaign;
 mod coalesce;
 mod commit;
 mod conf_change;

@@ -52,13 +52,21 @@ pub enum VoteReply {
 impl Votes {
     /// Records a response. Returns `false` if this voter has already responded.
     pub fn note(&mut self, voter: MemberId, reply: VoteReply) -> bool {
-        if self.granted.contains(&voter) || self.refused.contains(&voter) {
+        if self.has_response_from(voter) {
             return false;
         }
         match reply {
             VoteReply::Granted => self.granted.insert(voter),
             VoteReply::Refused => self.refused.insert(voter),
         }
+    }
+
+    pub(super) fn has_response_from(&self, voter: MemberId) -> bool {
+        self.granted.contains(&voter) || self.refused.contains(&voter)
+    }
+
+    pub(super) fn has_refusal(&self) -> bool {
+        !self.refused.is_empty()
     }
 
     /// The state of the election among `voters`. Responses from other members are ignored.

@@ -15,6 +15,7 @@ impl<B: Backend> Driver<B> {
         let id = self.raft.id();
         let previous = std::mem::replace(&mut self.transitions.leader, leader);
         if let Some(leader) = leader {
+            self.timers.campaigns.on_leader_known();
             add(&self.handle.counters().leader_changes, 1);
             if leader == id {
                 tracing::info!("{id} became leader at term {term}");

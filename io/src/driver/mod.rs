@@ -330,8 +330,14 @@ impl<B: Backend> Driver<B> {
     fn fire_timers(&mut self, now: Instant) {
         self.poll_failover(now);
         while let Some(timer) = self.timers.pop_expired(now) {
-            if !(self.ignores_timer(timer) || timer == Timer::Election && self.skip_campaign()) {
+            if self.ignores_timer(timer) {
+                continue;
+            }
+            if timer != Timer::Election {
                 self.step(Input::Expired(timer));
+            } else if !self.skip_campaign() {
+                self.observer.on_step();
+                self.timers.campaigns.on_election_timeout(&mut self.raft, &mut self.effects);
             }
         }
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use detcd_core::ids::MemberId;
+use detcd_core::raft::campaign::CampaignPacer;
 use detcd_core::raft::failover::Failover;
 use detcd_core::raft::{Delay, Timer};
 
@@ -23,6 +24,7 @@ pub(super) struct Timers {
     /// The interval between the last heartbeat round and the next.
     interval: Duration,
     pub(super) idle: IdleDetector,
+    pub(super) campaigns: CampaignPacer,
     pub(super) failover: Failover,
     pub(super) meters: Meters,
     /// The origin of the times in `failover` and `meters`.
@@ -42,6 +44,7 @@ impl Timers {
             heartbeats: BTreeMap::new(),
             interval: tick,
             idle,
+            campaigns: CampaignPacer::default(),
             failover: Failover::new(tick),
             meters: Meters::default(),
             epoch: Instant::now(),

@@ -83,6 +83,13 @@ fn assert_still_fails(situation: &Situation, failure: KnownFailure, causes: &[Po
     findings[0].clone()
 }
 
+#[track_caller]
+fn assert_no_harm(situation: &Situation) {
+    let findings = compare(situation, Policies::ALL_ENABLED).unwrap().findings;
+    let report: Vec<_> = findings.iter().map(ToString::to_string).collect();
+    assert!(findings.is_empty(), "{}", report.join("\n"));
+}
+
 #[test]
 fn hiccup_cancels_a_quiet_watch_and_the_finding_shrinks() {
     let watcher = client(GO, Some(1), Work::QuietWatch);
@@ -121,9 +128,19 @@ fn handover_pauses_clients_while_the_disks_are_slow_in_turn() {
 }
 
 #[test]
-fn elections_fail_while_all_syncs_are_slow() {
-    let spells = [spell(500, 19_500, slow_disks(700)), spell(2_000, 18_000, Fault::Killed { member: 0 })];
-    assert_still_fails(&three_members(20_000, &spells, &[]), KnownFailure::SlowDisksPreventElections, &[]);
+fn elections_converge_while_all_syncs_are_slow() {
+    for sync_millis in [300, 700, 1_500, 3_000] {
+        let spells = [spell(500, 39_500, slow_disks(sync_millis)), spell(2_000, 38_000, Fault::Killed { member: 0 })];
+        assert_no_harm(&three_members(40_000, &spells, &[]));
+    }
+}
+
+#[test]
+fn elections_converge_if_the_quorum_needs_a_slow_voter() {
+    for sync_millis in [1_000, 3_000] {
+        let spells = [spell(500, 39_500, slow_disk(1, sync_millis)), spell(2_000, 38_000, Fault::Killed { member: 0 })];
+        assert_no_harm(&three_members(40_000, &spells, &[]));
+    }
 }
 
 #[test]

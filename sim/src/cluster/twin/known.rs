@@ -25,8 +25,6 @@ pub enum KnownFailure {
     NeedlessStepDown,
     /// A slow leader, which still commits through its followers, delays requests while it hands over.
     HandoverDelaysRequests,
-    /// Votes take longer to sync than candidates wait for them.
-    SlowDisksPreventElections,
     /// The window of proposals holds writes back when syncs become slow, although the disks have bandwidth left.
     SlowSyncsPassForOverload,
 }
@@ -41,9 +39,6 @@ impl KnownFailure {
         let is_caused_by = |policy| finding.causes.contains(&policy);
         let is_delay_or_failure = matches!(finding.harm, Harm::FailedRequests | Harm::LongerPause | Harm::SlowerJob);
 
-        if finding.harm == Harm::Stall && finding.causes.is_empty() && has_slow_disk {
-            return Some(Self::SlowDisksPreventElections);
-        }
         if is_caused_by(Policy::LeaderHandover) && finding.harm == Harm::LongerLease {
             return Some(Self::HandoverResetsLeases);
         }
