@@ -119,12 +119,18 @@ impl Diagnosis<'_> {
         0 < self.count(serves) || may_be_cut_off_from_a_quorum
     }
 
-    /// Whether only this leader's links explain that nothing has committed for so long.
+    /// Whether only this leader's links explain that nothing has committed for so long, and the others could form a
+    /// quorum without it. A follower that has acknowledged the next entry has lost nothing. If the quorum then lacks
+    /// only this leader's own sync, a successor would have to wait for the same disk.
     pub(super) fn are_appends_lost(&self, stall: Duration) -> bool {
-        let is_waiting = |peer: &Response| match peer {
+        let Vitals { role, commit, is_transmitting, .. } = self.vitals;
+        let has_acknowledged = |id| role.followers.iter().any(|(other, matched)| *other == id && commit < matched);
+        let could_acknowledge = |peer: &Response| match peer {
             Response::Report(report) => !report.is_busy && report.wal <= stall / RATIO,
-            other => *other == Response::Silent,
+            Response::Silent => true,
+            Response::Unsupported | Response::Down => false,
         };
-        !self.vitals.is_transmitting && self.quorum() <= self.count(is_waiting)
+        let waiting = self.responses.iter().filter(|(id, peer)| could_acknowledge(peer) && !has_acknowledged(*id));
+        !is_transmitting && self.quorum() <= waiting.count()
     }
 }

@@ -112,10 +112,10 @@ fn client_with_three_attempts_fails_at_a_slow_member() {
 }
 
 #[test]
-fn slow_leader_steps_down_without_a_successor() {
+fn slow_leader_stays_if_the_quorum_needs_its_disk() {
     let spells = [spell(500, 11_500, Fault::Isolated { member: 2 }), spell(1_000, 11_000, slow_disk(0, 1_500))];
     let situation = three_members(12_000, &spells, &[client(GO, Some(0), Work::Reads { per_second: 5 })]);
-    assert_still_fails(&situation, KnownFailure::NeedlessStepDown, &[Policy::LeaderHandover]);
+    assert_no_harm(&situation);
 }
 
 #[test]

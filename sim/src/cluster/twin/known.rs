@@ -21,8 +21,6 @@ pub enum KnownFailure {
     PartitionOutlastsRetries,
     /// A sick leader hands over without a checkpoint, which resets the TTL of every lease.
     HandoverResetsLeases,
-    /// A slow leader blames its links while another member is silent, and steps down although it has no successor.
-    NeedlessStepDown,
     /// A slow leader, which still commits through its followers, delays requests while it hands over.
     HandoverDelaysRequests,
     /// The window of proposals holds writes back when syncs become slow, although the disks have bandwidth left.
@@ -41,9 +39,6 @@ impl KnownFailure {
 
         if is_caused_by(Policy::LeaderHandover) && finding.harm == Harm::LongerLease {
             return Some(Self::HandoverResetsLeases);
-        }
-        if is_caused_by(Policy::LeaderHandover) && has_slow_disk && has_silent_member {
-            return Some(Self::NeedlessStepDown);
         }
         if is_caused_by(Policy::LeaderHandover) && has_slow_disk && is_delay_or_failure {
             return Some(Self::HandoverDelaysRequests);
