@@ -1,7 +1,9 @@
-//! Forwarded proposals that a leader holds while it transfers leadership.
+//! Forwarded proposals that a member holds while leadership moves.
 //!
-//! Raft drops them, and their clients would wait for a timeout. A host may offer them here instead, and passes each
-//! released one to the leader of that moment.
+//! Raft drops a forwarded proposal during a transfer, and at a member that no longer leads. A leader that returns from
+//! a pause or a partition appends it to a log that its successor will overwrite. In each case, the client would wait
+//! for a timeout. A host may offer such proposals here instead, and passes each released one to the leader of that
+//! moment.
 //!
 //! Invariant: a proposal is moved, never copied. It leaves this queue once and has not been appended before, so it is
 //! applied at most once. Proposals that are bound to a term are never forwarded, so none of them arrives here.
@@ -80,6 +82,11 @@ impl HeldProposals {
         self.is_holding
     }
 
+    /// Also holds proposals outside a transfer, until [`Self::release`] finds a settled leader.
+    pub const fn start_holding(&mut self) {
+        self.is_holding = true;
+    }
+
     /// Holds proposals while [`Self::is_holding`]. Beyond the limit they are dropped, as Raft would drop them.
     pub fn hold(&mut self, forwarded: Forwarded, now: Duration) {
         let bytes = self.bytes + forwarded.bytes();
@@ -97,6 +104,43 @@ impl HeldProposals {
         let Leadership::Settled(leader) = leadership else { return None };
         (self.is_holding, self.bytes) = (false, 0);
         Some((leader, core::mem::take(&mut self.queue).into_iter().map(|(_, forwarded)| forwarded).collect()))
+    }
+}
+
+/// Tells a leader when it may have been replaced without knowing it yet.
+///
+/// After a pause or a partition, the messages that were queued for a member arrive in any order. Proposals that
+/// followers forwarded before they elected a successor may come ahead of that successor's first heartbeat.
+#[derive(Clone, Debug)]
+pub struct Absence {
+    election_timeout: Duration,
+    last_message: Option<Duration>,
+    doubt_until: Option<Duration>,
+}
+
+impl Absence {
+    #[must_use]
+    pub const fn new(election_timeout: Duration) -> Self {
+        Self { election_timeout, last_message: None, doubt_until: None }
+    }
+
+    /// Records a message from any peer. If none has arrived for an election timeout, the member doubts its leadership
+    /// for a fifth of that timeout, in which a successor sends at least one heartbeat.
+    pub fn on_message(&mut self, now: Duration) {
+        let previous = self.last_message.replace(now);
+        if previous.is_some_and(|previous| previous + self.election_timeout <= now) {
+            self.doubt_until = Some(now + self.election_timeout / 5);
+        }
+    }
+
+    /// Like [`Leadership::of`], but a leader that has just returned does not count as settled.
+    #[must_use]
+    pub fn leadership(&self, raft: &Raft, now: Duration) -> Leadership {
+        let is_in_doubt = self.doubt_until.is_some_and(|until| now < until);
+        match Leadership::of(raft) {
+            Leadership::Settled(leader) if leader == raft.id() && is_in_doubt => Leadership::Unknown,
+            leadership => leadership,
+        }
     }
 }
 

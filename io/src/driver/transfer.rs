@@ -1,10 +1,10 @@
-//! Holds forwarded proposals during a leadership transfer. The rules are in [`detcd_core::raft::held`].
+//! Holds forwarded proposals while leadership moves. The rules are in [`detcd_core::raft::held`].
 
 use std::time::Duration;
 
 use detcd_core::ids::MemberId;
 use detcd_core::raft::Message;
-use detcd_core::raft::held::{Forwarded, HeldProposals, Leadership};
+use detcd_core::raft::held::{Absence, Forwarded, HeldProposals, Leadership};
 
 use super::Driver;
 use crate::clock::Instant;
@@ -18,6 +18,7 @@ use crate::store::backend::Backend;
 #[derive(Debug)]
 pub(super) struct TransferBuffer {
     proposals: HeldProposals,
+    absence: Absence,
     epoch: Instant,
 }
 
@@ -25,7 +26,7 @@ impl TransferBuffer {
     pub(super) fn new(memory: &MemoryBudget, election_timeout: Duration) -> Self {
         // A transfer and its election each take at most one election timeout. The request timeout is longer.
         let proposals = HeldProposals::new(memory.limit(Consumer::Peers) / 2, 2 * election_timeout);
-        Self { proposals, epoch: Instant::now() }
+        Self { proposals, absence: Absence::new(election_timeout), epoch: Instant::now() }
     }
 }
 
@@ -34,11 +35,19 @@ impl<B: Backend> Driver<B> {
     pub(super) fn on_message(&mut self, from: MemberId, message: Message) -> Result<(), Fault> {
         let is_admitted = self.admit_message(from, &message) && !self.ignores_message(&message);
         let held = &mut self.network.held;
+        let now = held.epoch.elapsed();
+        held.absence.on_message(now);
+        let leadership = held.absence.leadership(&self.raft, now);
+        // Raft would drop the proposal, or append it in vain.
+        let would_be_lost = leadership == Leadership::Unknown || leadership == Leadership::Settled(from);
+        if matches!(message, Message::Propose { .. }) && would_be_lost && self.raft.configuration().contains(from) {
+            held.proposals.start_holding();
+        }
         // Checked for every message, because this one may end the transfer.
-        let is_holding = held.proposals.is_holding(Leadership::of(&self.raft));
+        let is_holding = held.proposals.is_holding(leadership);
         match message {
             Message::Propose { proposals } if is_holding => {
-                held.proposals.hold(Forwarded { from, proposals }, held.epoch.elapsed());
+                held.proposals.hold(Forwarded { from, proposals }, now);
                 Ok(())
             }
             message if is_admitted => self.receive(from, message).map(drop),
@@ -46,14 +55,15 @@ impl<B: Backend> Driver<B> {
         }
     }
 
-    /// Passes held proposals to the leader, once the transfer has succeeded or timed out.
+    /// Passes held proposals to the leader, once there is one that accepts them.
     pub(super) fn release_held(&mut self) -> Result<(), Fault> {
         let held = &mut self.network.held;
-        let leadership = Leadership::of(&self.raft);
+        let now = held.epoch.elapsed();
+        let leadership = held.absence.leadership(&self.raft, now);
         if !held.proposals.is_holding(leadership) {
             return Ok(());
         }
-        let Some((leader, released)) = held.proposals.release(leadership, held.epoch.elapsed()) else { return Ok(()) };
+        let Some((leader, released)) = held.proposals.release(leadership, now) else { return Ok(()) };
         for Forwarded { from, proposals } in released {
             let message = Message::Propose { proposals };
             if mutated!(HeldProposalSentTwice) && leader != self.raft.id() {
