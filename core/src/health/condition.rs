@@ -21,6 +21,8 @@ const UNSYNCED_ENTRIES_MAX: u64 = 256;
 pub(super) const HOLD: u32 = 5;
 /// Election timeouts that a probe may take while the member works off a backlog, as it does under full load.
 const CATCH_UP_PROBE_TIMEOUT: u32 = 3;
+/// Election timeouts after which a sync counts as hung. A shorter hiccup must not take a pod out of its Service.
+const HUNG_AFTER: u32 = 3;
 
 /// How a member keeps up with its peers.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -56,6 +58,12 @@ impl Condition {
 
     pub(super) fn is_slow(&self, now: Duration) -> bool {
         now < self.slow_until
+    }
+
+    /// Like every verdict, this needs faster peers. If all disks hang, no member is any better than another.
+    pub(super) fn has_hung_disk(&self, now: Duration, vitals: &Vitals) -> bool {
+        let longest_running = vitals.wal.running.max(vitals.store.running);
+        self.is_slow(now) && HUNG_AFTER * self.election <= longest_running
     }
 
     /// `probe_age` is how long the member's probe has been waiting, or zero if none is.

@@ -108,6 +108,8 @@ pub enum Service {
 pub struct Assessment {
     pub cause: Option<Cause>,
     pub service: Service,
+    /// Whether the member must not be counted toward the quorum, even if it still serves.
+    pub has_hung_disk: bool,
     /// Empty unless the member leads.
     pub followers: Vec<FollowerHealth>,
 }

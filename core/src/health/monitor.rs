@@ -126,6 +126,7 @@ impl Monitor {
         let diagnosis = Diagnosis { vitals, symptoms, responses: responses.collect() };
         let probe_age = self.probed_at.map_or(Duration::ZERO, |started| now - started);
         (plan.assessment.cause, plan.assessment.service) = self.condition.assess(now, &diagnosis, probe_age);
+        plan.assessment.has_hung_disk = self.condition.has_hung_disk(now, vitals);
         if self.policies.is_enabled(Policy::LeaderHandover) {
             plan.handover = self.handovers.check(now, &diagnosis, commit_stall);
             plan.avoids_leadership = self.handovers.has_just_handed_over(now) || self.condition.is_slow(now);

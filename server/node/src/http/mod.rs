@@ -306,6 +306,8 @@ impl Check {
             Self::SerializableRead => probe(member, true).await,
             Self::LinearizableRead => match member.diverter().assessment() {
                 Assessment { service: Service::Stalled, cause: Some(cause), .. } => Err(describe_sickness(cause)),
+                // The read would succeed, but drains and upgrades take a ready member for a part of the quorum.
+                Assessment { has_hung_disk: true, cause: Some(cause), .. } => Err(describe_sickness(cause)),
                 _ => probe(member, false).await,
             },
             Self::NonLearner => {

@@ -99,6 +99,29 @@ async fn follower_with_a_hung_wal_responds_is_named_and_recovers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_with_a_hung_wal_is_not_ready_although_it_serves() {
+    let (cluster, _) = start().await;
+    let sick = &cluster.nodes[cluster.follower().await];
+    let wait_for_readiness = async |expected: &str| {
+        let started = Instant::now();
+        loop {
+            let response = sick.test_dir.get(sick.test_dir.client_port, "/readyz?verbose");
+            if response.contains(expected) {
+                return;
+            }
+            assert!(started.elapsed() < super::TIMEOUT, "{response}");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    delay(sick, HANG_MILLIS, 0);
+    sick.put("a", "1").await;
+    wait_for_readiness("[-]linearizable_read failed: this member is sick (disk)").await;
+    sick.put("a", "2").await;
+    delay(sick, 0, 0);
+    wait_for_readiness("[+]linearizable_read ok").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_with_a_hung_wal_or_store_hands_over_and_restarts_with_all_writes() {
     for (wal_millis, store_millis, signal) in [(HANG_MILLIS, 0, Signal::SIGKILL), (0, HANG_MILLIS, Signal::SIGTERM)] {
         let (mut cluster, _) = start().await;
