@@ -74,7 +74,7 @@ impl Condition {
         probe_age: Duration,
     ) -> (Option<Cause>, Service) {
         let vitals = diagnosis.vitals;
-        self.check_disks(now, diagnosis, probe_age);
+        self.check_disks(now, diagnosis);
         let pace = self.check_pace(now, diagnosis, probe_age);
         let is_starved = self.check_starvation(now, vitals);
 
@@ -96,7 +96,7 @@ impl Condition {
         (cause, service)
     }
 
-    fn check_disks(&mut self, now: Duration, diagnosis: &Diagnosis<'_>, probe_age: Duration) {
+    fn check_disks(&mut self, now: Duration, diagnosis: &Diagnosis<'_>) {
         let Diagnosis { vitals, symptoms, .. } = diagnosis;
         if symptoms.cause().is_none() {
             self.slow_until = now;
@@ -106,9 +106,10 @@ impl Condition {
         if diagnosis.slow_part().is_some() {
             self.slow_until = now + HOLD * self.election;
         }
+        // A member that is merely slow keeps its clients, because it serves them without waiting for its disk.
         let has_backlog = vitals.persisted.plus(UNSYNCED_ENTRIES_MAX) < vitals.last;
-        let may_stall = symptoms.hangs || vitals.role.is_leader || !probe_age.is_zero() || has_backlog;
-        if may_stall && diagnosis.is_dispensable() {
+        let is_about_to_stall = has_backlog && HUNG_AFTER * self.election / 2 <= vitals.wal.running;
+        if is_about_to_stall && diagnosis.is_dispensable() {
             self.degraded_until = now + HOLD * self.election;
         }
         assert!(self.degraded_until <= self.slow_until, "only a slow member expects to stall");

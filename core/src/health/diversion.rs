@@ -175,16 +175,15 @@ impl Diversion {
         self.expects_logins = self.service != Service::Normal;
     }
 
-    /// Whether a watch stream must end. One that was admitted during the diversion has had its chance to move.
+    /// Whether a watch stream must end. A member that still applies entries keeps its watches.
     #[must_use]
     pub fn ends_watch(&self, now: Duration, opened: Duration, call: Call) -> bool {
         if mutated!(StaleWatchKept) {
             return false;
         }
         match (self.service, call.retries) {
-            (Service::Normal, _) | (_, Retries::Nowhere) => false,
-            (_, Retries::Unknown) => self.is_long_outage(now) && opened + RETURN_GAP_MAX <= now,
-            (Service::Degraded, Retries::Refusals) => opened < self.since && !self.is_pinned(call.client),
+            (Service::Normal | Service::Degraded, _) | (_, Retries::Nowhere) => false,
+            (Service::Stalled, Retries::Unknown) => self.is_long_outage(now) && opened + RETURN_GAP_MAX <= now,
             (Service::Stalled, Retries::Refusals) => opened + RETURN_GAP_MAX / 2 <= now,
         }
     }

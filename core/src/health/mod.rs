@@ -97,7 +97,7 @@ impl Cause {
 pub enum Service {
     #[default]
     Normal,
-    /// Requests still succeed, but they are slow or may soon stall.
+    /// Requests still succeed, but they take seconds or are about to stall.
     Degraded,
     /// Linearizable requests cannot finish here, and probably can elsewhere.
     Stalled,

@@ -91,24 +91,29 @@ fn assert_no_harm(situation: &Situation) {
 }
 
 #[test]
-fn hiccup_cancels_a_quiet_watch_and_the_finding_shrinks() {
+fn quiet_watch_survives_a_hiccup() {
     let watcher = client(GO, Some(1), Work::QuietWatch);
     let hiccup = spell(2_500, 300, slow_disk(1, 2_500));
-    let unrelated = spell(500, 500, Fault::Links { round_trip_millis: 10, bytes_per_second: None });
-    let situation = Situation {
-        compaction_millis: Some(500),
-        ..three_members(6_000, &[unrelated, hiccup], &[client(GO, Some(0), Work::Reads { per_second: 2 }), watcher])
-    };
-    let finding = assert_still_fails(&situation, KnownFailure::EndedWatchIsCompacted, &[Policy::ClientDiversion]);
-    let shrunk = finding.shrink(Policies::ALL_ENABLED).unwrap().situation;
-    assert_eq!(shrunk, Situation { spells: vec![hiccup], clients: vec![watcher], ..situation });
+    assert_no_harm(&Situation { compaction_millis: Some(500), ..three_members(6_000, &[hiccup], &[watcher]) });
 }
 
 #[test]
-fn client_with_three_attempts_fails_at_a_slow_member() {
+fn slow_member_serves_clients_that_rarely_retry() {
     let reader = client(Library::Go { attempts: 3 }, Some(0), Work::Reads { per_second: 10 });
-    let situation = three_members(5_000, &[spell(500, 4_500, slow_disk(0, 300))], &[reader]);
-    assert_still_fails(&situation, KnownFailure::RefusalIsNotRetried, &[Policy::ClientDiversion]);
+    let lister = client(GO, None, Work::Lists { per_second: 10 });
+    assert_no_harm(&three_members(5_000, &[spell(500, 4_500, slow_disk(0, 300))], &[reader, lister]));
+}
+
+#[test]
+fn client_with_three_attempts_fails_in_a_short_partition_and_the_finding_shrinks() {
+    let reader = client(Library::Go { attempts: 3 }, Some(1), Work::Reads { per_second: 10 });
+    let partition = spell(1_500, 4_000, Fault::Isolated { member: 1 });
+    let unrelated = spell(500, 500, Fault::Links { round_trip_millis: 10, bytes_per_second: None });
+    let bystander = client(GO, Some(0), Work::Reads { per_second: 2 });
+    let situation = three_members(7_000, &[unrelated, partition], &[bystander, reader]);
+    let finding = assert_still_fails(&situation, KnownFailure::RefusalIsNotRetried, &[Policy::ClientDiversion]);
+    let shrunk = finding.shrink(Policies::ALL_ENABLED).unwrap().situation;
+    assert_eq!((shrunk.spells, shrunk.clients), (vec![partition], vec![reader]));
 }
 
 #[test]

@@ -216,7 +216,7 @@ impl<B: Backend> Kv for KvService<B> {
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
         if !request.get_ref().serializable {
-            self.member.diverter().admit(&request).await?;
+            self.member.diverter().admit_unretried(&request).await?;
         }
         let caller = self.member.check_metadata(&request)?;
         let request = request::range(request.into_inner());

@@ -127,7 +127,22 @@ impl Diverter {
         if !self.is_active() {
             return Ok(());
         }
-        let call = describe(request, &request.get_ref().encode_to_vec());
+        self.admit_call(request, describe(request, &request.get_ref().encode_to_vec())).await
+    }
+
+    /// Like [`Self::admit`], for a request with a streamed response. Not even the Go client retries those.
+    pub(crate) async fn admit_unretried<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        if !self.is_active() {
+            return Ok(());
+        }
+        let mut call = describe(request, &[]);
+        if call.retries == Retries::Refusals {
+            call.retries = Retries::Unknown;
+        }
+        self.admit_call(request, call).await
+    }
+
+    async fn admit_call<T>(&self, request: &Request<T>, call: Call) -> Result<(), Status> {
         let verdict = self.policy().admit(self.epoch.elapsed(), call);
         if let Verdict::Disconnect(delay) = verdict {
             request.extensions().get().into_iter().for_each(|Reconnect(signal)| signal.notify_one());

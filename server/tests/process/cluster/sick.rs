@@ -61,6 +61,13 @@ pub(super) fn delay(node: &Node, wal_millis: u64, store_millis: u64) {
     std::fs::write(node.test_dir.directory.join("slowdisk.delays"), format!("{wal_millis} {store_millis}")).unwrap();
 }
 
+/// Writes so many entries that a follower with a hung WAL is about to stop receiving.
+pub(super) async fn fill_window_of_appends(leader: &Node) {
+    for _ in 0..300 {
+        leader.put("filler", "").await;
+    }
+}
+
 pub(super) fn as_go_client<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert("client-api-version", "3.7".parse().unwrap());
@@ -88,6 +95,8 @@ async fn follower_with_a_hung_wal_responds_is_named_and_recovers() {
         assert!(test_dir.get(ports[index], "/").contains(&format!("Member {id:x} is sick (disk)")));
     }
     assert!(sick.test_dir.get(sick.test_dir.client_port, "/readyz?verbose").contains("this member is sick (disk)"));
+    assert_eq!(count(sick, false).await, Ok(1), "the member can serve, so it does");
+    fill_window_of_appends(&cluster.nodes[leader]).await;
     sick.test_dir.wait_for_log("sending clients to other members").await;
     assert_eq!(count(sick, false).await.unwrap_err(), REFUSAL);
     let list = sick.cluster().member_list(as_go_client(pb::MemberListRequest { linearizable: true })).await;
@@ -244,6 +253,7 @@ async fn proxy_avoids_a_sick_member_until_it_recovers() {
     };
     wait_until_used(true).await;
     delay(sick, HANG_MILLIS, 0);
+    fill_window_of_appends(&cluster.nodes[cluster.leader().await]).await;
     wait_until_used(false).await;
     delay(sick, 0, 0);
     wait_until_used(true).await;
