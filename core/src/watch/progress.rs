@@ -30,6 +30,11 @@ impl Watchers {
         watchers.all(|id| self.is_caught_up(id)).then_some(self.position)
     }
 
+    /// The watchers of a stream that have been offered every event up to the current position.
+    pub fn caught_up(&self, stream: StreamId) -> impl Iterator<Item = WatcherId> {
+        self.registry.of_stream(stream).filter(|id| self.is_caught_up(*id))
+    }
+
     /// Whether a watcher of the stream is unsynced.
     #[must_use]
     pub fn is_catching_up(&self, stream: StreamId) -> bool {

@@ -98,6 +98,13 @@ fn quiet_watch_survives_a_hiccup() {
 }
 
 #[test]
+fn quiet_watch_resumes_after_a_stalled_member_has_ended_it() {
+    let watcher = client(GO, Some(1), Work::QuietWatch);
+    let partition = spell(3_000, 3_000, Fault::Isolated { member: 1 });
+    assert_no_harm(&Situation { compaction_millis: Some(500), ..three_members(8_000, &[partition], &[watcher]) });
+}
+
+#[test]
 fn slow_member_serves_clients_that_rarely_retry() {
     let reader = client(Library::Go { attempts: 3 }, Some(0), Work::Reads { per_second: 10 });
     let lister = client(GO, None, Work::Lists { per_second: 10 });

@@ -41,6 +41,15 @@ pub(crate) enum StreamCommand {
     Cancel(i64, Credit),
     /// Requests a progress notification.
     Progress(Credit),
+    /// Ends the stream, after progress notifications that let its watchers resume at a recent revision.
+    EndResumably(Status),
+}
+
+impl StreamCommand {
+    /// Whether the command reports a revision, and so waits until all revisions that precede it have been offered.
+    pub(crate) const fn reports_progress(&self) -> bool {
+        matches!(self, Self::Progress(_) | Self::EndResumably(_))
+    }
 }
 
 /// The fan-out has exited because the member is stopping.
@@ -129,6 +138,10 @@ impl WatchStreamHandle {
     pub(crate) async fn progress(&self) -> Result<(), FanoutStopped> {
         let credit = self.credit().await?;
         self.send(StreamCommand::Progress(credit)).await
+    }
+
+    pub(crate) async fn end_resumably(&self, status: Status) -> Result<(), FanoutStopped> {
+        self.send(StreamCommand::EndResumably(status)).await
     }
 
     async fn credit(&self) -> Result<Credit, FanoutStopped> {

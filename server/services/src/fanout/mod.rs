@@ -346,7 +346,7 @@ impl<B: Backend> Fanout<B> {
         let (position, current) = (self.watchers.position(), self.store.current());
         // A closed stream needs no response.
         let Some(state) = self.streams.get_mut(&stream) else { return };
-        let is_progress = matches!(command, StreamCommand::Progress(_));
+        let is_progress = command.reports_progress();
         if !state.deferred.is_empty() || is_progress && position < current {
             state.deferred.push_back(command);
             if is_progress {
@@ -377,6 +377,7 @@ impl<B: Backend> Fanout<B> {
                 self.report_progress(stream);
                 drop(credit);
             }
+            StreamCommand::EndResumably(status) => self.end_resumably(stream, &outbox, status),
         }
     }
 

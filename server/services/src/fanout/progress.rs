@@ -3,8 +3,10 @@
 use detcd_core::watch::{SendResult, StreamId};
 use detcd_io::clock::Instant;
 use detcd_io::store::backend::Backend;
+use tonic::Status;
 
 use super::handle::StreamCommand;
+use super::outbox::Outbox;
 use super::{Fanout, NO_ID};
 
 impl<B: Backend> Fanout<B> {
@@ -17,6 +19,23 @@ impl<B: Backend> Fanout<B> {
         } else if self.watchers.is_catching_up(stream) {
             self.steps.progress_after_catch_up.insert(stream);
         }
+    }
+
+    /// Ends a stream whose client will resume its watchers after their last responses. For a quiet key, that revision
+    /// may be compacted, so each watcher that has caught up is first notified of the current one. The notifications
+    /// are queued behind its events. An unsynced watcher gets none, because it would skip the events that it lacks.
+    pub(super) fn end_resumably(&mut self, stream: StreamId, outbox: &Outbox, status: Status) {
+        let revision = self.watchers.position();
+        if self.watchers.progress(stream).is_some() {
+            // One message serves any number of watchers.
+            let _ = outbox.offer_progress(NO_ID, revision);
+        } else {
+            for watcher in self.watchers.caught_up(stream) {
+                let _ = outbox.offer_progress(watcher.id, revision);
+            }
+        }
+        outbox.end(status);
+        self.close(stream);
     }
 
     pub(super) fn report_progress_after_catch_up(&mut self) {
@@ -40,7 +59,7 @@ impl<B: Backend> Fanout<B> {
 
     fn next_deferred(&mut self, stream: StreamId, is_first: bool) -> Option<StreamCommand> {
         let deferred = &mut self.streams.get_mut(&stream)?.deferred;
-        deferred.pop_front_if(|command| is_first || !matches!(command, StreamCommand::Progress(_)))
+        deferred.pop_front_if(|command| is_first || !command.reports_progress())
     }
 
     /// Schedules a stream's next tick, if any of its watchers requested progress notifications.

@@ -54,19 +54,19 @@ impl<B: Backend> Watch for WatchService<B> {
         let handle = self.member.fanout().open(wants_leader).await?;
         let outbox = Arc::clone(&handle.outbox);
         let member = self.member.clone();
-        let shutdown_outbox = Arc::clone(&outbox);
         let reader_task = task::spawn(async move {
             let read_loop = async {
-                read_requests(member.clone(), caller, handle, request.into_inner()).await;
+                read_requests(member.clone(), caller, &handle, request.into_inner()).await;
                 std::future::pending::<Result<(), Status>>().await
             };
-            let result = tokio::select! {
+            let diverted = tokio::select! {
                 biased;
-                result = member.until_shutdown(read_loop) => result,
-                status = member.diverter().watch_ended(&call) => Err(status),
+                Err(status) = member.until_shutdown(read_loop) => return handle.outbox.end(status),
+                status = member.diverter().watch_ended(&call) => status,
             };
-            if let Err(status) = result {
-                shutdown_outbox.end(status);
+            // Other clients may take a notification that they have not asked for as an error.
+            if !call.is_from_go_client() || handle.end_resumably(diverted.clone()).await.is_err() {
+                handle.outbox.end(diverted);
             }
         });
         let frames = Frames::new(self.member.clone(), outbox, reader_task);
@@ -83,7 +83,7 @@ impl<B: Backend> Watch for WatchService<B> {
 async fn read_requests<B: Backend>(
     member: ServerContext<B>,
     caller: Caller,
-    handle: WatchStreamHandle,
+    handle: &WatchStreamHandle,
     mut stream: Streaming<pb::WatchRequest>,
 ) {
     let token_losses = member.store().token_invalidations();

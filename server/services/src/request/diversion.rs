@@ -50,6 +50,10 @@ impl StreamCall {
         let call = Call { timeout: None, has_local_response: true, ..describe(request, &[]) };
         Self { call, reconnect: request.extensions().get().cloned() }
     }
+
+    pub(crate) fn is_from_go_client(&self) -> bool {
+        self.call.retries == Retries::Refusals
+    }
 }
 
 pub(crate) fn retries<T>(request: &Request<T>) -> Retries {

@@ -11,8 +11,6 @@ use super::situation::{Fault, Library, Work};
 
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum KnownFailure {
-    /// A sick member ends a watch, and the Go client resumes it at a revision that is compacted.
-    EndedWatchIsCompacted,
     /// A stalled member ends the streams of clients that do not reopen them.
     PlainStreamEnds,
     /// A sick member refuses a call that its client retries too few times, or not at all.
@@ -50,11 +48,9 @@ impl KnownFailure {
             return None;
         }
         let client = finding.client()?;
-        let is_compacted = finding.with_policies.first_error.as_ref().is_some_and(|error| error.contains("compacted"));
         let retries_rarely =
             matches!(client.work, Work::Lists { .. }) || matches!(client.library, Library::Go { attempts: ..=3 });
         match finding.harm {
-            Harm::EndedStream if is_compacted => Some(Self::EndedWatchIsCompacted),
             Harm::EndedStream | Harm::LostLease if client.library == Library::Plain => Some(Self::PlainStreamEnds),
             _ if is_delay_or_failure && retries_rarely => Some(Self::RefusalIsNotRetried),
             _ if is_delay_or_failure && has_silent_member => Some(Self::PartitionOutlastsRetries),
