@@ -26,6 +26,8 @@ const PINNED_FOR: Duration = Duration::from_mins(1);
 const HANDSHAKE_PAUSE: Duration = Duration::from_millis(700);
 /// The election timeouts for which a watch survives without a leader, as in etcd. One that has to reopen gets as many.
 pub const LEADERLESS_GRACE: u32 = 3;
+/// How long a stalled member keeps a watch whose client may never reopen it. Most partitions heal sooner.
+const PLAIN_WATCH_STALL_MAX: Duration = Duration::from_mins(2);
 /// Per table, about 1 MiB. An untracked request is treated as a returning one, which is safe for all clients.
 const TRACKED_MAX: usize = 8_192;
 
@@ -183,7 +185,11 @@ impl Diversion {
         }
         match (self.service, call.retries) {
             (Service::Normal | Service::Degraded, _) | (_, Retries::Nowhere) => false,
-            (Service::Stalled, Retries::Unknown) => self.is_long_outage(now) && opened + RETURN_GAP_MAX <= now,
+            (Service::Stalled, Retries::Unknown) => {
+                // A client that requires a leader expects its stream to end.
+                let stall_max = if call.requires_leader { self.request_timeout } else { PLAIN_WATCH_STALL_MAX };
+                self.since + stall_max <= now && opened + RETURN_GAP_MAX <= now
+            }
             (Service::Stalled, Retries::Refusals) => opened + RETURN_GAP_MAX / 2 <= now,
         }
     }
@@ -271,8 +277,15 @@ mod tests {
     #[test]
     fn watch_that_returns_during_a_long_outage_does_not_wait_for_another_timeout() {
         let (diversion, call) = start(Service::Stalled, Retries::Unknown);
+        let call = Call { requires_leader: true, ..call };
         assert!(!diversion.ends_watch(ms(6_999), ms(0), call));
         assert!(diversion.ends_watch(ms(9_000), ms(8_000), call));
+    }
+
+    #[test]
+    fn plain_watch_is_kept_through_two_minutes_of_a_stall() {
+        let (diversion, call) = start(Service::Stalled, Retries::Unknown);
+        assert_eq!([119_999, 120_000].map(|now| diversion.ends_watch(ms(now), ms(0), call)), [false, true]);
     }
 
     #[test]

@@ -105,6 +105,12 @@ fn quiet_watch_resumes_after_a_stalled_member_has_ended_it() {
 }
 
 #[test]
+fn plain_watch_continues_after_a_partition_of_a_minute() {
+    let watcher = client(Library::Plain, Some(1), Work::QuietWatch);
+    assert_no_harm(&three_members(63_000, &[spell(1_000, 60_000, Fault::Isolated { member: 1 })], &[watcher]));
+}
+
+#[test]
 fn slow_member_serves_clients_that_rarely_retry() {
     let reader = client(Library::Go { attempts: 3 }, Some(0), Work::Reads { per_second: 10 });
     let lister = client(GO, None, Work::Lists { per_second: 10 });
