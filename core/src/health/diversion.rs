@@ -195,16 +195,14 @@ impl Diversion {
     }
 
     /// Whether a keep-alive stream must end, whose renewal is overdue. Renewals need no local disk, so the others stay.
+    ///
+    /// This also applies to clients that may not retry. Their leases would expire while they waited.
     #[must_use]
-    pub fn ends_keep_alive(&self, now: Duration, call: Call) -> bool {
+    pub fn ends_keep_alive(&self, call: Call) -> bool {
         if mutated!(StuckRenewalKept) {
             return false;
         }
-        match call.retries {
-            Retries::Refusals => self.service == Service::Stalled,
-            Retries::Unknown => self.is_long_outage(now),
-            Retries::Nowhere => false,
-        }
+        self.service == Service::Stalled && call.retries != Retries::Nowhere
     }
 
     /// A keep-alive stream has only a few attempts before its leases expire. Round-robin skips an endpoint while it
@@ -286,6 +284,15 @@ mod tests {
     fn plain_watch_is_kept_through_two_minutes_of_a_stall() {
         let (diversion, call) = start(Service::Stalled, Retries::Unknown);
         assert_eq!([119_999, 120_000].map(|now| diversion.ends_watch(ms(now), ms(0), call)), [false, true]);
+    }
+
+    #[test]
+    fn stuck_keep_alive_ends_for_every_client_that_has_not_chosen_this_member() {
+        let ends = |retries| {
+            let (diversion, call) = start(Service::Stalled, retries);
+            diversion.ends_keep_alive(call)
+        };
+        assert_eq!([Retries::Refusals, Retries::Unknown, Retries::Nowhere].map(ends), [true, true, false]);
     }
 
     #[test]

@@ -198,7 +198,7 @@ impl Diverter {
         let deadline = Instant::now() + timeout;
         loop {
             self.ticked.notified().await;
-            if deadline <= Instant::now() && self.policy().ends_keep_alive(self.epoch.elapsed(), stream.call) {
+            if deadline <= Instant::now() && self.policy().ends_keep_alive(stream.call) {
                 self.disconnect_keep_alive(stream);
                 return self.refusal();
             }
