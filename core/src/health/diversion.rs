@@ -18,6 +18,9 @@ const RETURN_GAP_MAX: Duration = Duration::from_secs(1);
 const DIVERTED_TIMEOUT_MIN: Duration = Duration::from_millis(450);
 /// Retries share a deadline, unlike equal requests with equal timeouts. Must be below [`RETURN_PERIOD`].
 const DEADLINE_RESOLUTION_MILLIS: u128 = 200;
+/// The longest pause before a returning request is refused again. With its client's backoff, it must stay below
+/// [`RETURN_GAP_MAX`].
+const REFUSAL_DELAY_MAX: Duration = Duration::from_millis(700);
 /// The number of attempts after which the Go client gives up.
 const CLIENT_ATTEMPTS: u32 = 100;
 /// How long an unused connection counts as its client's only one.
@@ -133,10 +136,16 @@ impl Diversion {
             (Service::Stalled, Retries::Refusals) => match self.keeps_returning(now, call) {
                 false => Verdict::Refuse,
                 true if call.has_local_response && !(call.requires_leader && is_recent) => Verdict::Serve,
-                // Serving it would block a client that merely repeats itself. This way, its attempts last as long.
-                true => Verdict::Disconnect(self.request_timeout / CLIENT_ATTEMPTS),
+                // Serving it would block a client that merely repeats itself.
+                true => Verdict::Disconnect(self.refusal_delay(now, call)),
             },
         }
+    }
+
+    /// The delay grows with the request's age, so that its client's attempts last for about a minute.
+    fn refusal_delay(&self, now: Duration, call: Call) -> Duration {
+        let age = self.refused.get(&call.key(now)).map_or(Duration::ZERO, |returns| now - returns.first);
+        (age / 10).max(self.request_timeout / CLIENT_ATTEMPTS).min(REFUSAL_DELAY_MAX)
     }
 
     fn is_pinned(&self, client: SocketAddr) -> bool {

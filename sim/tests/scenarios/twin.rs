@@ -111,6 +111,12 @@ fn plain_watch_continues_after_a_partition_of_a_minute() {
 }
 
 #[test]
+fn retries_of_a_read_outlast_a_partition_of_its_only_endpoint() {
+    let reader = client(GO, Some(1), Work::Reads { per_second: 1 });
+    assert_no_harm(&three_members(23_000, &[spell(1_000, 20_000, Fault::Isolated { member: 1 })], &[reader]));
+}
+
+#[test]
 fn slow_member_serves_clients_that_rarely_retry() {
     let reader = client(Library::Go { attempts: 3 }, Some(0), Work::Reads { per_second: 10 });
     let lister = client(GO, None, Work::Lists { per_second: 10 });
