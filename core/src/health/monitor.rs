@@ -9,7 +9,7 @@ use core::time::Duration;
 use super::condition::Condition;
 use super::diagnosis::{Diagnosis, Symptoms};
 pub use super::handover::Handover;
-use super::handover::Handovers;
+use super::handover::{Decision, Handovers};
 use super::link::Link;
 use super::peers::Peers;
 use super::streak::Stall;
@@ -30,6 +30,8 @@ pub struct Plan {
     pub polls: Vec<MemberId>,
     /// Send a large message to this member. The result goes to [`Monitor::on_link_tested`].
     pub link_test: Option<MemberId>,
+    /// Start to checkpoint the TTLs of idle leases, because a handover is about to follow.
+    pub checkpoints_leases: bool,
     pub handover: Option<Handover>,
     /// Whether other members should campaign first.
     pub avoids_leadership: bool,
@@ -128,7 +130,11 @@ impl Monitor {
         (plan.assessment.cause, plan.assessment.service) = self.condition.assess(now, &diagnosis, probe_age);
         plan.assessment.has_hung_disk = self.condition.has_hung_disk(now, vitals);
         if self.policies.is_enabled(Policy::LeaderHandover) {
-            plan.handover = self.handovers.check(now, &diagnosis, commit_stall);
+            match self.handovers.check(now, &diagnosis, commit_stall) {
+                Decision::Stay => {}
+                Decision::CheckpointLeases => plan.checkpoints_leases = true,
+                Decision::HandOver(handover) => plan.handover = Some(handover),
+            }
             plan.avoids_leadership = self.handovers.has_just_handed_over(now) || self.condition.is_slow(now);
         }
         self.check_link(vitals, plan);

@@ -168,10 +168,10 @@ fn elections_converge_if_the_quorum_needs_a_slow_voter() {
 }
 
 #[test]
-fn handover_keeps_an_abandoned_lease_alive() {
+fn abandoned_lease_expires_on_time_despite_a_handover() {
     let dead_holder = client(GO, None, Work::AbandonedLease { ttl_seconds: 10 });
-    let situation = three_members(10_000, &[spell(5_000, 5_000, slow_disk(0, 400))], &[dead_holder]);
-    assert_still_fails(&situation, KnownFailure::HandoverResetsLeases, &[Policy::LeaderHandover]);
+    let situation = three_members(10_000, &[spell(3_000, 7_000, slow_disk(0, 400))], &[dead_holder]);
+    assert_no_harm(&situation);
 }
 
 #[test]

@@ -15,6 +15,7 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::{sleep, timeout};
 
 use crate::context::ServerContext;
+use crate::lease::Leases;
 use crate::read_index::LEADER_POLL;
 
 /// More than a jumbo frame.
@@ -34,6 +35,7 @@ async fn monitor<B: Backend>(member: &ServerContext<B>) {
     let mut monitor = Monitor::new(member.limits().election_timeout(), driver.state().policies());
     let (mut probes, mut polls) = (FuturesUnordered::new(), FuturesUnordered::new());
     let mut link_tests = FuturesUnordered::new();
+    let mut checkpoints = FuturesUnordered::new();
     let (mut vitals, mut sample) = (Vitals::default(), None);
     loop {
         let (requested, response) = sample.get_or_insert_with(|| (Instant::now(), driver.vitals().boxed()));
@@ -53,6 +55,9 @@ async fn monitor<B: Backend>(member: &ServerContext<B>) {
         probes.extend(plan.probes.then(|| probe(member)));
         polls.extend(plan.polls.into_iter().map(|id| poll(member, id, 0)));
         link_tests.extend(plan.link_test.map(|id| test_link(member, id)));
+        if plan.checkpoints_leases && checkpoints.is_empty() {
+            checkpoints.push(async { Leases::new(member).checkpoint_leases().await });
+        }
         let mut next_tick = pin!(sleep(plan.pause));
         loop {
             tokio::select! {
@@ -60,13 +65,13 @@ async fn monitor<B: Backend>(member: &ServerContext<B>) {
                 Some(()) = probes.next() => monitor.on_probed(),
                 Some((id, response)) = polls.next() => monitor.on_response(epoch.elapsed(), id, response),
                 Some(has_passed) = link_tests.next() => monitor.on_link_tested(has_passed),
+                Some(()) = checkpoints.next() => {}
                 () = &mut next_tick => break,
             }
         }
     }
 }
 
-/// Unlike an operator's transfer, this does not checkpoint the leases: renewals would wait for that.
 fn give_up_leadership<B: Backend>(member: &ServerContext<B>, handover: Handover) {
     match handover {
         Handover::Transfer(to) => {

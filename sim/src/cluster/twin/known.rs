@@ -17,8 +17,6 @@ pub enum KnownFailure {
     RefusalIsNotRetried,
     /// A member that is cut off refuses requests which would have succeeded after the partition.
     PartitionOutlastsRetries,
-    /// A sick leader hands over without a checkpoint, which resets the TTL of every lease.
-    HandoverResetsLeases,
     /// A slow leader, which still commits through its followers, delays requests while it hands over.
     HandoverDelaysRequests,
     /// The window of proposals holds writes back when syncs become slow, although the disks have bandwidth left.
@@ -35,9 +33,6 @@ impl KnownFailure {
         let is_caused_by = |policy| finding.causes.contains(&policy);
         let is_delay_or_failure = matches!(finding.harm, Harm::FailedRequests | Harm::LongerPause | Harm::SlowerJob);
 
-        if is_caused_by(Policy::LeaderHandover) && finding.harm == Harm::LongerLease {
-            return Some(Self::HandoverResetsLeases);
-        }
         if is_caused_by(Policy::LeaderHandover) && has_slow_disk && is_delay_or_failure {
             return Some(Self::HandoverDelaysRequests);
         }
