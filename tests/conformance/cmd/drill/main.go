@@ -89,7 +89,14 @@ func run(name string, args []string) (err error) {
 	if name == "soak" && os.Geteuid() != 0 {
 		return errors.New("the soak test needs root, for its loop devices")
 	}
-	if slices.Contains([]string{"soak", "sick", "leases", "overload", "memory"}, name) {
+	needsIsolation := name == "soak"
+	if slices.Contains([]string{"sick", "leases", "overload", "memory"}, name) && !machine.IsIsolated() {
+		obstacle := machine.CheckHosts()
+		if needsIsolation = obstacle == nil; !needsIsolation {
+			fmt.Fprintln(os.Stderr, "cannot create network namespaces, so everything runs on the loopback interface:", obstacle)
+		}
+	}
+	if needsIsolation {
 		if err := machine.Isolate(); err != nil {
 			return err
 		}

@@ -67,7 +67,9 @@ func Run(ctx context.Context, site *twin.Site, servers twin.Servers, only string
 	}
 	report := func(s scenario, program string) error {
 		result, err := s.run(ctx, site, servers)
-		if err != nil {
+		if errors.Is(err, twin.ErrNeedsHosts) {
+			result, err = fmt.Sprint("skipped: ", err), nil
+		} else if err != nil {
 			result, err = err.Error(), fmt.Errorf("%s: %w", s.name, err)
 		}
 		fmt.Printf("%-15s %-6s %s\n", s.name, program, result)

@@ -19,16 +19,30 @@ func Isolate() error {
 	if IsIsolated() {
 		return nil
 	}
-	command := []string{"unshare", "--net", "--mount"}
-	if os.Geteuid() != 0 {
-		command = append(command, "--map-root-user")
-	}
 	unshare, lookupErr := exec.LookPath("unshare")
 	self, err := os.Executable()
 	if err := errors.Join(lookupErr, err, os.Setenv(isolatedVariable, fmt.Sprint(os.Getpid()))); err != nil {
 		return err
 	}
-	return syscall.Exec(unshare, slices.Concat(command, []string{self}, os.Args[1:]), os.Environ())
+	return syscall.Exec(unshare, slices.Concat(unshareCommand(), []string{self}, os.Args[1:]), os.Environ())
+}
+
+// CheckHosts returns why Isolate or NewNetwork would fail on this machine, or nil.
+func CheckHosts() error {
+	device, err := os.OpenFile("/dev/net/tun", os.O_RDWR, 0)
+	if err != nil {
+		return err
+	}
+	_, lookupErr := exec.LookPath("nsenter")
+	return errors.Join(device.Close(), lookupErr, run(append(unshareCommand(), "ip", "link")...))
+}
+
+func unshareCommand() []string {
+	command := []string{"unshare", "--net", "--mount"}
+	if os.Geteuid() != 0 {
+		command = append(command, "--map-root-user")
+	}
+	return command
 }
 
 // IsIsolated reports whether Isolate has restarted this program.

@@ -88,6 +88,11 @@ func Run(ctx context.Context, site *twin.Site, servers twin.Servers, only string
 					continue
 				}
 				outcome, err := site.Play(ctx, f.situation(len(kinds), victim), lineup...)
+				if errors.Is(err, twin.ErrNeedsHosts) {
+					fmt.Printf("| %s | %s | %s | skipped | | | |\n", kinds, f.name, role)
+					errs = append(errs, nil)
+					continue
+				}
 				if err == nil {
 					err = outcome.Breakdown()
 				}

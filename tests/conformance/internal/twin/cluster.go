@@ -60,7 +60,7 @@ func (r *run) address(host int) string {
 
 func (r *run) clientURLs(members ...*member) (urls []string) {
 	for _, m := range members {
-		urls = append(urls, r.url(m.host, "2379"))
+		urls = append(urls, r.url(m.host, r.clientPort))
 	}
 	return urls
 }
@@ -77,13 +77,15 @@ func (r *run) startCluster() (err error) {
 	var peers []string
 	for index := range r.Cluster.Members {
 		r.members = append(r.members, &member{host: firstMemberHost + index, server: r.servers[index%len(r.servers)]})
-		peers = append(peers, fmt.Sprint("m", index, "=", r.url(firstMemberHost+index, "2380")))
+		peers = append(peers, fmt.Sprint("m", index, "=", r.url(firstMemberHost+index, r.peerPort)))
 	}
 	distant := r.members
 	if r.Cluster.IsOneDistant {
 		distant = r.members[1:2]
 	}
-	r.onEnd(r.network.Impair(machine.Rule{From: hosts(distant...), To: hosts(r.members...), BothWays: true, Delay: r.Cluster.RoundTrip / 2}))
+	if r.Cluster.RoundTrip > 0 {
+		r.onEnd(r.network.Impair(machine.Rule{From: hosts(distant...), To: hosts(r.members...), BothWays: true, Delay: r.Cluster.RoundTrip / 2}))
+	}
 	for index, m := range r.members {
 		if err := r.startMember(m, fmt.Sprint("m", index), strings.Join(peers, ",")); err != nil {
 			return err
@@ -111,11 +113,11 @@ func (r *run) startMember(m *member, name, initialCluster string) (err error) {
 		return err
 	}
 	m.Member = process.New(name, m.server.Binary, dir)
-	m.Place = &process.Place{Name: name, Client: r.address(m.host) + ":2379"}
+	m.Place = &process.Place{Name: name, Client: r.address(m.host) + ":" + r.clientPort}
 	flags := []string{
 		"--name", name, "--data-dir", m.DataDir(), "--initial-cluster", initialCluster, "--bcrypt-cost=4",
-		"--listen-client-urls", r.url(m.host, "2379"), "--advertise-client-urls", r.url(m.host, "2379"),
-		"--listen-peer-urls", r.url(m.host, "2380"), "--initial-advertise-peer-urls", r.url(m.host, "2380"),
+		"--listen-client-urls", r.url(m.host, r.clientPort), "--advertise-client-urls", r.url(m.host, r.clientPort),
+		"--listen-peer-urls", r.url(m.host, r.peerPort), "--initial-advertise-peer-urls", r.url(m.host, r.peerPort),
 	}
 	flags = append(flags, m.server.Flags...)
 	if r.Cluster.TLS {
@@ -145,7 +147,7 @@ func (r *run) confine(host int, limits Limits) ([]string, error) {
 	group, err := machine.NewCgroup(fmt.Sprint("host", host), limits, r.dir)
 	r.onEnd(group.Remove)
 	if r.Cluster.OnLoopback {
-		host = harnessHost
+		return group.Wrapper(), err
 	}
 	return append(group.Wrapper(), r.network.Wrapper(host)...), err
 }

@@ -34,6 +34,11 @@ func (s Situation) fsyncDelay(member int, at time.Duration) (delay fsyncDelays) 
 	return delay
 }
 
+func (s Situation) impairsLinks() bool {
+	hasThinLink := func(client Client) bool { return client.BytesPerSecond > 0 }
+	return s.Cluster.RoundTrip > 0 || s.has(ThinLinks, Isolated) || slices.ContainsFunc(s.Clients, hasThinLink)
+}
+
 // faultSteps returns tasks that together inject all faults. Each returns once its faults are healed.
 func (r *run) faultSteps() []func() error {
 	steps := []func() error{r.slowDownDisks}

@@ -13,8 +13,6 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
-
-	"detcd.io/conformance/internal/machine"
 )
 
 // The harness and the load balancer share a host. Every member and every client has its own.
@@ -97,6 +95,12 @@ func (s *Site) start(ctx context.Context, situation Situation, servers []Server)
 	if situation.Cluster.Members > firstClientHost-firstMemberHost {
 		return r, stop, fmt.Errorf("a cluster has at most %d members", firstClientHost-firstMemberHost)
 	}
+	if s.network == nil {
+		if situation.impairsLinks() {
+			return r, stop, ErrNeedsHosts
+		}
+		r.Cluster.OnLoopback = true
+	}
 	if r.dir, err = os.MkdirTemp(s.parent, servers[0].Name+"-"); err == nil {
 		err = r.startCluster()
 	}
@@ -176,7 +180,7 @@ func (r *run) prepareClients() ([]*worker, error) {
 	if err := errors.Join(errorOf(r.changeKey(busyKey)), errorOf(r.changeKey(quietKey)), r.numberFromLeader()); err != nil {
 		return nil, err
 	}
-	listener, err := net.Listen("tcp", machine.Address(harnessHost).String()+":2379")
+	listener, err := net.Listen("tcp", r.address(harnessHost)+":"+r.clientPort)
 	if err != nil {
 		return nil, err
 	}

@@ -229,6 +229,9 @@ func (s Spell) String() string {
 		Isolated:        memberName(s.Member) + " is isolated" + with(only(s.MinBytes > 0, "packets from %d B on", s.MinBytes), only(s.OnlyOutgoing, "outgoing packets only"), only(s.OnlyToLeader, "the leader's link only")),
 		LeaderMoves:     "the leader moves every second",
 	}[s.Fault]
+	if s.Start < 0 {
+		return fmt.Sprintf("from %v before the load on, %s for %v", -s.Start, fault, s.Length)
+	}
 	return fmt.Sprintf("from %v on, %s for %v", s.Start, fault, s.Length)
 }
 

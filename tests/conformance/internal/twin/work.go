@@ -90,7 +90,9 @@ func (w *worker) prepare(host int) error {
 		return err
 	}
 	servers := append(hosts(r.members...), harnessHost)
-	r.onEnd(r.network.Impair(machine.Rule{From: []int{host}, To: servers, BothWays: true, BytesPerSecond: w.BytesPerSecond}))
+	if w.BytesPerSecond > 0 {
+		r.onEnd(r.network.Impair(machine.Rule{From: []int{host}, To: servers, BothWays: true, BytesPerSecond: w.BytesPerSecond}))
+	}
 	logPath := filepath.Join(r.dir, fmt.Sprint("client-on-host", host, ".txt"))
 	if w.driver, err = startRemote(r.ctx, append(confinement, command...), w.environment(), logPath); err == nil {
 		r.onEnd(w.driver.kill)
@@ -102,7 +104,7 @@ func (w *worker) prepare(host int) error {
 func (w *worker) environment() []string {
 	r := w.run
 	endpoints := map[Route][]string{
-		AllMembers: r.clientURLs(r.members...), OneMember: r.clientURLs(r.members[w.Member]), Balancer: {r.url(harnessHost, "2379")},
+		AllMembers: r.clientURLs(r.members...), OneMember: r.clientURLs(r.members[w.Member]), Balancer: {r.url(harnessHost, r.clientPort)},
 		OneMemberThenAll: r.clientURLs(r.members[w.Member]),
 	}[w.Route]
 	variables := []string{
@@ -261,7 +263,7 @@ func (w *worker) request(index int, done func()) {
 		operation, key = "probe", []string{"/readyz", "/livez"}[index%2]
 	case Reconfigure:
 		// Nothing listens at the learner's URL, because it is never started.
-		operation, key = "reconfigure", w.run.url(harnessHost, "2380")
+		operation, key = "reconfigure", w.run.url(harnessHost, w.run.peerPort)
 	case Tour:
 		operation, key, number = "tour", w.prefix, index
 	case Defragment:
