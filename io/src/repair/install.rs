@@ -26,6 +26,8 @@ pub(super) async fn install<D: Disk>(
 ) -> Result<(), BootError> {
     let paths = &config.paths;
     let position = copy.snapshot.mark;
+    assert!(log.base.index <= position.index, "the WAL could not fill the gap after an older store");
+    assert!(!log.contradicts(position), "the store has another history than the committed entries");
     stage(disk, paths, position).await?;
     set_aside(disk, paths, copy.has_reserve).await?;
     let mut log_has_position = log.recovered.term_at(log.base, position.index) == Some(position.term);

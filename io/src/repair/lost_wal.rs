@@ -71,6 +71,9 @@ impl<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>, O: Fn(PathBuf) -
             }
             backoff.wait().await;
         };
+        let (barrier, _) = passed.get().expect("a store is fetched only after the barrier");
+        assert!(barrier.applied <= copy.snapshot.mark.index, "the store must cover every entry that the WAL has lost");
+        assert!(barrier.term <= hard_state.term, "the member must not return in a term that it may have voted in");
         let paths = &config.paths;
         let base = install::save_snap_file(disk, paths, &copy.snapshot, &copy.membership).await?;
         wal::replace(disk, &config.wal_options(), owner, &base, &[], hard_state, Keep::Damaged).await?;
