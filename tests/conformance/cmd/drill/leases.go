@@ -16,7 +16,7 @@ func leaseDrill(flags *flag.FlagSet) func(context.Context, config) error {
 		if other != "" {
 			cfg.etcd = other
 		}
-		return cfg.onSite(func(site *twin.Site, servers twin.Servers) error {
+		return cfg.onSite(ctx, func(site *twin.Site, servers twin.Servers) error {
 			return leases.Run(ctx, site, servers, cfg.only, *withEtcd)
 		})
 	}

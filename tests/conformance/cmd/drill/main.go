@@ -13,7 +13,6 @@ import (
 	"os/exec"
 	"os/signal"
 	"path/filepath"
-	"slices"
 	"syscall"
 
 	"detcd.io/conformance/internal/machine"
@@ -89,14 +88,7 @@ func run(name string, args []string) (err error) {
 	if name == "soak" && os.Geteuid() != 0 {
 		return errors.New("the soak test needs root, for its loop devices")
 	}
-	needsIsolation := name == "soak"
-	if slices.Contains([]string{"sick", "leases", "overload", "memory"}, name) && !machine.IsIsolated() {
-		obstacle := machine.CheckHosts()
-		if needsIsolation = obstacle == nil; !needsIsolation {
-			fmt.Fprintln(os.Stderr, "cannot create network namespaces, so everything runs on the loopback interface:", obstacle)
-		}
-	}
-	if needsIsolation {
+	if name == "soak" {
 		if err := machine.Isolate(); err != nil {
 			return err
 		}

@@ -29,33 +29,54 @@ func twinDrill(flags *flag.FlagSet) func(context.Context, config) error {
 		}
 		return nil
 	})
-	return func(ctx context.Context, cfg config) error {
+	return func(ctx context.Context, cfg config) (err error) {
 		options.Pinned = cfg.only
 		options.Etcd = twin.Server{Name: "etcd", Binary: cfg.etcd}
 		options.Subject = twin.Server{Name: "detcd", Binary: cfg.detcd}
 		if *isControl {
 			options.Subject = options.Etcd
 		}
-		repository, err := filepath.Abs("../..")
-		if err != nil {
+		if options.Drivers, err = installDrivers(ctx, options.Libraries); err != nil {
 			return err
 		}
-		options.Drivers = twin.Drivers{Sources: filepath.Join(repository, "tests/clients"), Packages: filepath.Join(repository, "target/clients")}
-		if !machine.IsIsolated() {
-			if err := options.Drivers.Install(ctx, options.Libraries); err != nil {
-				return err
-			}
-			// The restarted program creates a directory of its own.
-			_ = os.Remove(cfg.dir)
-			return machine.Isolate()
+		if err := cfg.isolate(); err != nil {
+			return err
 		}
 		return twin.Run(ctx, options, cfg.dir)
 	}
 }
 
-// onSite runs a preset of the twin harness.
-func (cfg config) onSite(preset func(*twin.Site, twin.Servers) error) error {
-	site, err := twin.OpenSite(cfg.dir, twin.Drivers{})
+// installDrivers fetches the libraries, unless this program has already restarted without a network.
+func installDrivers(ctx context.Context, libraries []twin.Library) (twin.Drivers, error) {
+	repository, err := filepath.Abs("../..")
+	drivers := twin.Drivers{Sources: filepath.Join(repository, "tests/clients"), Packages: filepath.Join(repository, "target/clients")}
+	if err != nil || machine.IsIsolated() {
+		return drivers, err
+	}
+	return drivers, drivers.Install(ctx, libraries)
+}
+
+// isolate returns without an error only in the restarted program.
+func (cfg config) isolate() error {
+	if !machine.IsIsolated() {
+		// The restarted program creates a directory of its own.
+		_ = os.Remove(cfg.dir)
+	}
+	return machine.Isolate()
+}
+
+// onSite runs a preset of the twin harness, whose clients may use these libraries besides Go's.
+func (cfg config) onSite(ctx context.Context, preset func(*twin.Site, twin.Servers) error, libraries ...twin.Library) error {
+	drivers, err := installDrivers(ctx, libraries)
+	if err != nil {
+		return err
+	}
+	if obstacle := machine.CheckHosts(); obstacle != nil {
+		fmt.Fprintln(os.Stderr, "cannot create network namespaces, so everything runs on the loopback interface:", obstacle)
+	} else if err := cfg.isolate(); err != nil {
+		return err
+	}
+	site, err := twin.OpenSite(cfg.dir, drivers)
 	if err != nil {
 		return err
 	}

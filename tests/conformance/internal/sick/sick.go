@@ -1,4 +1,4 @@
-// Package sick measures what etcd's Go client sees while one member has a slow disk or a broken link. It is a preset of
+// Package sick measures what a client library sees while one member has a slow disk or a broken link. It is a preset of
 // the twin harness.
 package sick
 
@@ -21,6 +21,8 @@ const (
 	deadline = 2 * time.Second
 	// There are this many watchers, and this many holders of a lease.
 	holders, ttl = 6, 10 * time.Second
+	// The same for the other libraries.
+	otherRate, otherHolders = 20, 3
 	// The fault begins after warmUp. The observed time begins after grace more.
 	warmUp, grace, observed = time.Second, 5 * time.Second, 10 * time.Second
 	// largePacketBytes is the smallest IP packet with over 300 bytes of data.
@@ -46,13 +48,17 @@ var faults = []fault{
 	{name: "large-packets-out", spell: &twin.Spell{Fault: twin.Isolated, MinBytes: largePacketBytes, OnlyOutgoing: true}},
 }
 
-func (f fault) situation(members, victim int) twin.Situation {
+func (f fault) situation(library twin.Library, members, victim int) twin.Situation {
 	s := twin.Situation{Cluster: twin.Cluster{Members: members}, Grace: warmUp + grace, Load: warmUp + grace + observed}
 	if f.spell != nil {
 		spell := *f.spell
 		// The fault outlasts the last deadline, so that no request succeeds only because it was healed.
 		spell.Member, spell.Start, spell.Length = victim, warmUp, grace+observed+deadline
 		s.Spells = []twin.Spell{spell}
+	}
+	if library != twin.Go {
+		s.Clients = otherClients(library)
+		return s
 	}
 	s.Clients = []twin.Client{
 		{Library: twin.Go, Deadline: deadline, Work: twin.Work{Kind: twin.Puts, Count: rate, Bytes: 400}},
@@ -67,16 +73,42 @@ func (f fault) situation(members, victim int) twin.Situation {
 	return s
 }
 
-// Run prints a Markdown row for each cluster, fault and role whose CLUSTER/FAULT/ROLE matches only. A cluster has one
-// letter per member: d for detcd, e for etcd. A detcd cluster fails the run if it loses requests, leases or events.
-func Run(ctx context.Context, site *twin.Site, servers twin.Servers, only string, clusters []string) error {
-	selected, err := regexp.Compile(only)
+// otherClients are fewer and lighter than the Go clients, because each is an interpreter or a JVM.
+func otherClients(library twin.Library) []twin.Client {
+	route := twin.AllMembers
+	if !library.Balances() {
+		route = twin.Balancer
+	}
+	clients := []twin.Client{
+		{Library: library, Route: route, Deadline: deadline, Work: twin.Work{Kind: twin.Puts, Count: otherRate, Bytes: 400}},
+		{Library: library, Route: route, Deadline: deadline, Work: twin.Work{Kind: twin.Gets, Count: otherRate}},
+	}
+	// A load balancer gives consecutive connections to different members.
+	for _, work := range []twin.Work{{Kind: twin.BusyWatch, Count: 1}, {Kind: twin.RenewedLeases, Count: 1, TTL: ttl}} {
+		for range otherHolders {
+			clients = append(clients, twin.Client{Library: library, Route: route, Work: work})
+		}
+	}
+	return clients
+}
+
+// Options select the rows, and the clients' library.
+type Options struct {
+	Only     string
+	Clusters []string
+	Library  twin.Library
+}
+
+// Run prints a Markdown row for each cluster, fault and role whose CLUSTER/FAULT/ROLE matches Only. A cluster has one
+// letter per member: d for detcd, e for etcd. A detcd cluster fails the run if it misses the goals of the library.
+func Run(ctx context.Context, site *twin.Site, servers twin.Servers, o Options) error {
+	selected, err := regexp.Compile(o.Only)
 	if err != nil {
 		return err
 	}
 	fmt.Println("| cluster | fault | on | succeeded | p99 | watch lag | leases lost |\n|---|---|---|--:|--:|--:|--:|")
 	var errs []error
-	for _, kinds := range clusters {
+	for _, kinds := range o.Clusters {
 		lineup, err := servers.Lineup(kinds)
 		if err != nil {
 			return err
@@ -87,7 +119,7 @@ func Run(ctx context.Context, site *twin.Site, servers twin.Servers, only string
 				if victim == 0 && f.followerOnly || victim >= len(kinds) || !selected.MatchString(name) {
 					continue
 				}
-				outcome, err := site.Play(ctx, f.situation(len(kinds), victim), lineup...)
+				outcome, err := site.Play(ctx, f.situation(o.Library, len(kinds), victim), lineup...)
 				if errors.Is(err, twin.ErrNeedsHosts) {
 					fmt.Printf("| %s | %s | %s | skipped | | | |\n", kinds, f.name, role)
 					errs = append(errs, nil)
@@ -101,7 +133,7 @@ func Run(ctx context.Context, site *twin.Site, servers twin.Servers, only string
 				}
 				r := summarize(outcome)
 				fmt.Printf("| %s | %s | %s | %.1f %% | %d ms | %d ms | %d |\n", kinds, f.name, role, r.percent, r.p99/ms, r.lag/ms, r.lostLeases)
-				if !strings.Contains(kinds, "e") && (r.percent < 99.9 || r.lostLeases > 0 || r.watchFailures > 0) {
+				if !strings.Contains(kinds, "e") && !r.meetsGoals(o.Library) {
 					err = fmt.Errorf("%s showed at the clients", name)
 				}
 				errs = append(errs, err)
@@ -109,7 +141,7 @@ func Run(ctx context.Context, site *twin.Site, servers twin.Servers, only string
 		}
 	}
 	if len(errs) == 0 {
-		return fmt.Errorf("no row matches %q; an example is ddd/isolated/leader", only)
+		return fmt.Errorf("no row matches %q; an example is ddd/isolated/leader", o.Only)
 	}
 	return errors.Join(errs...)
 }
@@ -118,8 +150,18 @@ type result struct {
 	percent    float64
 	p99, lag   time.Duration
 	lostLeases int
-	// watchFailures counts ended watches, and the events that did not arrive while the fault lasted.
+	// watchFailures counts ended watches and missed events.
 	watchFailures int
+	// lateEvents did not arrive while the fault lasted.
+	lateEvents int
+}
+
+// meetsGoals requires less of the other libraries, because they wait at a stalled member as they do on etcd.
+func (r result) meetsGoals(library twin.Library) bool {
+	if r.lostLeases > 0 || r.watchFailures > 0 {
+		return false
+	}
+	return library != twin.Go || r.percent >= 99.9 && r.lateEvents == 0
 }
 
 func summarize(outcome twin.Outcome) (r result) {
@@ -131,7 +173,8 @@ func summarize(outcome twin.Outcome) (r result) {
 		latencies = append(latencies, e.Latencies...)
 		r.lag = max(r.lag, e.WatchLag)
 		r.lostLeases += e.LostLeases
-		r.watchFailures += e.EndedStreams + e.MissedEvents + e.EventsAfterHealing
+		r.watchFailures += e.EndedStreams + e.MissedEvents
+		r.lateEvents += e.EventsAfterHealing
 	}
 	r.percent = 100 * float64(requests-failures) / float64(requests)
 	if slices.Sort(latencies); len(latencies) > 0 {

@@ -142,7 +142,7 @@ func (g *generator) drawClient() {
 	if client.Library == Go {
 		client.Attempts = pick(g, 0, 0, 3)
 	}
-	if client.Route == AllMembers && !client.Library.balances() {
+	if client.Route == AllMembers && !client.Library.Balances() {
 		client.Route = Balancer
 	}
 	switch {

@@ -18,8 +18,8 @@ const threadsMax = 200
 // isBuiltIn reports whether this program is the library's driver.
 func (l Library) isBuiltIn() bool { return l == Go || l == GRPC || l == JSON }
 
-// balances reports whether the library takes several endpoints.
-func (l Library) balances() bool { return l == Go || l == Jetcd || l == Node }
+// Balances reports whether the library takes several endpoints.
+func (l Library) Balances() bool { return l == Go || l == Jetcd || l == Node }
 
 // can reports whether the library's driver does this work, at this size.
 func (l Library) can(work Work) bool {

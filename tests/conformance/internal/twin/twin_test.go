@@ -30,7 +30,7 @@ func TestGeneratorRepeatsItselfAndReachesEveryChoice(t *testing.T) {
 		}
 		for _, client := range situation.Clients {
 			seen[client.Library], seen[client.Route], seen[client.Work.Kind] = true, true, true
-			if !client.Library.can(client.Work) || client.Route == AllMembers && !client.Library.balances() {
+			if !client.Library.can(client.Work) || client.Route == AllMembers && !client.Library.Balances() {
 				t.Errorf("seed %d has an impossible client: %v", seed, client)
 			}
 		}
