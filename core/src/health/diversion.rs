@@ -1,7 +1,29 @@
-//! Decides which requests a sick member refuses, so that their clients use another endpoint.
+//! Decides how a sick member sends its clients to other members.
 //!
-//! A request does not say whether its client has one. etcd's Go client retries a refusal, so a request that keeps
-//! coming back shows that it has none. Other clients may not retry, and are refused only in a long outage.
+//! # The problem
+//!
+//! A client with several endpoints is better off elsewhere. A client with one endpoint is better off waiting here, and
+//! it may have only a few attempts. A request does not say which kind of client has sent it.
+//!
+//! # The model
+//!
+//! The member *diverts* a request of etcd's Go client: it refuses the request with an error that the client retries,
+//! closes the connection gracefully, and delays the next handshake from that host. While the handshake is pending, a
+//! client with other endpoints uses only those. A client without them waits, which costs it no attempt, and then sends
+//! the same request again. That request has *returned*. The member serves it, and *pins* its connection: for a while,
+//! it diverts nothing on it.
+//!
+//! A request is recognized by its host, its message and its deadline. Equal requests without a deadline can pass for one
+//! that has returned. Their client then waits here, as it would on etcd.
+//!
+//! Other clients may not retry. A stalled member only closes their connections, in case they use a load balancer.
+//!
+//! # Invariants
+//!
+//! - A request is refused only if its client retries the refusal, and before the request has any effect.
+//! - A request that has returned is served, so a diversion costs it one attempt.
+//! - A member that still applies entries ends no watch.
+//! - Every table is bounded. If one is full, the member serves.
 
 use alloc::collections::BTreeMap;
 use core::net::{IpAddr, SocketAddr};
@@ -10,37 +32,41 @@ use core::time::Duration;
 use super::Service;
 use crate::mutants::mutated;
 
-/// A client has no other endpoint if a request returns this often, for this long, and with no longer gap.
-const RETURNS: u32 = 8;
-const RETURN_PERIOD: Duration = Duration::from_millis(300);
-const RETURN_GAP_MAX: Duration = Duration::from_secs(1);
-/// A degraded member serves the requests with a shorter timeout.
-const DIVERTED_TIMEOUT_MIN: Duration = Duration::from_millis(450);
-/// Retries share a deadline, unlike equal requests with equal timeouts. Must be below [`RETURN_PERIOD`].
-const DEADLINE_RESOLUTION_MILLIS: u128 = 200;
-/// The longest pause before a returning request is refused again. With its client's backoff, it must stay below
-/// [`RETURN_GAP_MAX`].
-const REFUSAL_DELAY_MAX: Duration = Duration::from_millis(700);
-/// The number of attempts after which the Go client gives up.
-const CLIENT_ATTEMPTS: u32 = 100;
-/// How long an unused connection counts as its client's only one.
-const PINNED_FOR: Duration = Duration::from_mins(1);
 /// Longer than the Go client waits before it reopens its keep-alive stream.
 const HANDSHAKE_PAUSE: Duration = Duration::from_millis(700);
-/// The election timeouts for which a watch survives without a leader, as in etcd. One that has to reopen gets as many.
-pub const LEADERLESS_GRACE: u32 = 3;
+/// How long a request waits before it is diverted. After a handshake, new requests may arrive just ahead of the one that
+/// returns, and that one must get to pin their connection.
+pub const DIVERSION_DELAY: Duration = Duration::from_millis(10);
+/// An equal request that arrives sooner after a refusal may have been sent before the connection was closed.
+const RETURN_AGE_MIN: Duration = Duration::from_millis(400);
+/// How long a refused request without a deadline is remembered.
+const RETURN_AGE_MAX: Duration = Duration::from_secs(2);
+/// How far the network can shift a deadline between two attempts. An equal request that was started
+/// [`RETURN_AGE_MIN`] later is well outside of it.
+const DEADLINE_JITTER: Duration = Duration::from_millis(200);
+/// A degraded member serves the requests with a shorter timeout, because they could not wait for a handshake.
+const DIVERTED_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+/// A pin expires, because the client may be behind a load balancer that has picked this member again.
+const PINNED_FOR: Duration = Duration::from_secs(10);
+/// A stalled member keeps a new watch for this long, so that it can send past events.
+const WATCH_AGE_MIN: Duration = Duration::from_millis(500);
 /// How long a stalled member keeps a watch whose client may never reopen it. Most partitions heal sooner.
 const PLAIN_WATCH_STALL_MAX: Duration = Duration::from_mins(2);
-/// Per table, about 1 MiB. An untracked request is treated as a returning one, which is safe for all clients.
+/// The election timeouts for which a watch survives without a leader, as in etcd. One that has to reopen gets as many.
+pub const LEADERLESS_GRACE: u32 = 3;
+/// Per table, about 1 MiB.
 const TRACKED_MAX: usize = 8_192;
 
+/// What a client does after a refusal.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Retries {
-    /// Like etcd's Go client.
+    /// It retries, like etcd's Go client.
     Refusals,
     Unknown,
     /// The client has said that it wants this member.
     Nowhere,
+    /// The request is a health check, which asks whether clients should come here.
+    Probe,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -50,34 +76,38 @@ pub struct Call {
     /// Of the method and the message.
     pub digest: u64,
     pub timeout: Option<Duration>,
-    /// Whether a stalled member still has a response for it: past events, or the error "no leader".
-    pub has_local_response: bool,
     pub requires_leader: bool,
 }
 
-/// What the retries of a request share: the host, the digest and the deadline.
-type CallKey = (IpAddr, u64, Option<u64>);
+/// What the attempts of a request share.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+struct CallKey {
+    host: IpAddr,
+    digest: u64,
+    deadline: Option<Duration>,
+}
 
 impl Call {
     fn key(self, now: Duration) -> CallKey {
-        let deadline = self.timeout.map(|timeout| ((now + timeout).as_millis() / DEADLINE_RESOLUTION_MILLIS) as u64);
-        (self.client.ip(), self.digest, deadline)
+        let deadline = self.timeout.map(|timeout| now.saturating_add(timeout));
+        CallKey { host: self.client.ip(), digest: self.digest, deadline }
     }
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Verdict {
     Serve,
+    /// Serve the request, and close its connection gracefully.
+    ServeAndClose,
     Refuse,
-    /// Refuse after this delay, and ask the client to reconnect: its only endpoint may be a load balancer.
-    Disconnect(Duration),
+    /// Wait for [`DIVERSION_DELAY`], and then call [`Diversion::divert`].
+    Divert,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Returns {
-    first: Duration,
-    last: Duration,
-    count: u32,
+struct Refusal {
+    first_at: Duration,
+    forgotten_at: Duration,
 }
 
 #[derive(Debug, Default)]
@@ -86,9 +116,8 @@ pub struct Diversion {
     election: Duration,
     service: Service,
     since: Duration,
-    refused: BTreeMap<CallKey, Returns>,
-    /// The connections of clients without another endpoint, and their last use.
-    pinned: BTreeMap<SocketAddr, Duration>,
+    refused: BTreeMap<CallKey, Refusal>,
+    pinned_until: BTreeMap<SocketAddr, Duration>,
     paused_until: BTreeMap<IpAddr, Duration>,
     /// Whether the member has sent clients away since its last successful login.
     expects_logins: bool,
@@ -105,10 +134,12 @@ impl Diversion {
         if core::mem::replace(&mut self.service, service) != service {
             self.since = now;
         }
-        self.expects_logins |= service != Service::Normal;
-        self.refused.retain(|_, returns| now < returns.last + RETURN_GAP_MAX);
-        self.pinned.retain(|_, used| now < *used + PINNED_FOR);
-        self.paused_until.retain(|_, until| now < *until);
+        let is_active = service != Service::Normal;
+        self.expects_logins |= is_active;
+        self.refused.retain(|_, refusal| now < refusal.forgotten_at);
+        self.pinned_until.retain(|_, until| now < *until);
+        self.paused_until.retain(|_, until| is_active && now < *until);
+        assert!(self.refused.len().max(self.pinned_until.len()).max(self.paused_until.len()) <= TRACKED_MAX);
     }
 
     /// Whether a request would have timed out during the stall.
@@ -116,59 +147,96 @@ impl Diversion {
         self.service == Service::Stalled && self.since + self.request_timeout <= now
     }
 
-    /// Must precede any effect of the call, because clients retry a refused write.
+    /// Decides on a request with a single response. Must precede any effect, because clients retry a refused write.
     pub fn admit(&mut self, now: Duration, call: Call) -> Verdict {
-        let is_recent = now < self.since + LEADERLESS_GRACE * self.election;
-        match (self.service, call.retries) {
-            (_, Retries::Unknown) if self.is_long_outage(now) && !call.has_local_response => {
-                Verdict::Disconnect(Duration::ZERO)
-            }
-            (Service::Normal, _) | (_, Retries::Nowhere | Retries::Unknown) => Verdict::Serve,
-            (Service::Degraded, Retries::Refusals) => {
-                if !self.is_pinned(call.client) && !self.keeps_returning(now, call) {
-                    return if self.is_hurried(now, call) { Verdict::Serve } else { Verdict::Refuse };
-                }
-                if self.pinned.len() < TRACKED_MAX {
-                    self.pinned.insert(call.client, now);
-                }
+        match call.retries {
+            _ if self.service == Service::Normal => Verdict::Serve,
+            Retries::Unknown if self.is_long_outage(now) => Verdict::ServeAndClose,
+            Retries::Unknown | Retries::Nowhere => Verdict::Serve,
+            Retries::Probe => Verdict::Refuse,
+            Retries::Refusals if self.has_returned(now, call) => {
+                self.on_returned(now, call);
                 Verdict::Serve
             }
-            (Service::Stalled, Retries::Refusals) => match self.keeps_returning(now, call) {
-                false => Verdict::Refuse,
-                true if call.has_local_response && !(call.requires_leader && is_recent) => Verdict::Serve,
-                // Serving it would block a client that merely repeats itself.
-                true => Verdict::Disconnect(self.refusal_delay(now, call)),
-            },
+            Retries::Refusals if self.may_divert(call) => Verdict::Divert,
+            Retries::Refusals => Verdict::Serve,
         }
     }
 
-    /// The delay grows with the request's age, so that its client's attempts last for about a minute.
-    fn refusal_delay(&self, now: Duration, call: Call) -> Duration {
-        let age = self.refused.get(&call.key(now)).map_or(Duration::ZERO, |returns| now - returns.first);
-        (age / 10).max(self.request_timeout / CLIENT_ATTEMPTS).min(REFUSAL_DELAY_MAX)
+    /// Completes [`Verdict::Divert`]. Returns whether to close the connection and refuse the request.
+    pub fn divert(&mut self, now: Duration, call: Call) -> bool {
+        assert_eq!(call.retries, Retries::Refusals, "only a client that retries may be diverted");
+        if !self.may_divert(call) {
+            return false;
+        }
+        self.remember(now, call);
+        self.pause_handshakes(now, call.client.ip());
+        true
+    }
+
+    fn may_divert(&self, call: Call) -> bool {
+        let is_hurried = call.timeout.is_some_and(|timeout| timeout < DIVERTED_TIMEOUT_MIN);
+        let would_gain = match self.service {
+            Service::Normal => false,
+            Service::Degraded => !is_hurried,
+            Service::Stalled => true,
+        };
+        would_gain && !self.is_pinned(call.client) && self.refused.len() < TRACKED_MAX
     }
 
     fn is_pinned(&self, client: SocketAddr) -> bool {
-        self.pinned.contains_key(&client) || self.pinned.len() == TRACKED_MAX
+        self.pinned_until.contains_key(&client) || self.pinned_until.len() == TRACKED_MAX
     }
 
-    /// Whether the call would time out before its retries can show that its client has no other endpoint.
-    fn is_hurried(&self, now: Duration, call: Call) -> bool {
-        let first = self.refused.get(&call.key(now)).map_or(now, |returns| returns.first);
-        call.timeout.is_some_and(|timeout| now + timeout < first + DIVERTED_TIMEOUT_MIN)
-    }
-
-    fn keeps_returning(&mut self, now: Duration, call: Call) -> bool {
+    fn has_returned(&self, now: Duration, call: Call) -> bool {
         if mutated!(SingleEndpointRefused) {
             return false;
         }
         let key = call.key(now);
-        if self.refused.len() == TRACKED_MAX && !self.refused.contains_key(&key) {
+        let earliest = CallKey { deadline: key.deadline.map(|at| at.saturating_sub(DEADLINE_JITTER)), ..key };
+        let latest = CallKey { deadline: key.deadline.map(|at| at.saturating_add(DEADLINE_JITTER)), ..key };
+        self.refused.range(earliest..=latest).any(|(_, refusal)| refusal.first_at + RETURN_AGE_MIN <= now)
+    }
+
+    fn on_returned(&mut self, now: Duration, call: Call) {
+        if !self.is_pinned(call.client) {
+            self.pinned_until.insert(call.client, now + PINNED_FOR);
+        }
+        // If it times out here, its next attempt must not be diverted either.
+        if call.timeout.is_some() && self.refused.len() < TRACKED_MAX {
+            self.remember(now, call);
+        }
+    }
+
+    fn remember(&mut self, now: Duration, call: Call) {
+        // A deadline identifies a request well enough to await its return after a long backoff.
+        let waits_for = if call.timeout.is_some() { self.request_timeout } else { Duration::ZERO };
+        let forgotten_at = now + waits_for + RETURN_AGE_MAX;
+        self.refused.entry(call.key(now)).or_insert(Refusal { first_at: now, forgotten_at });
+    }
+
+    fn pause_handshakes(&mut self, now: Duration, host: IpAddr) {
+        if self.paused_until.len() < TRACKED_MAX {
+            self.paused_until.insert(host, now + HANDSHAKE_PAUSE);
+        }
+    }
+
+    /// Whether to accept a new watch or keep-alive stream. The Go client reopens those without a limit, so they are only
+    /// refused. Streams look alike, so one that seems to return pins nothing.
+    pub fn admits_stream(&mut self, now: Duration, call: Call) -> bool {
+        if self.service == Service::Normal || call.retries != Retries::Refusals || self.refused.len() == TRACKED_MAX {
             return true;
         }
-        let returns = self.refused.entry(key).or_insert(Returns { first: now, last: now, count: 0 });
-        (returns.last, returns.count) = (now, returns.count.saturating_add(1));
-        RETURNS <= returns.count && returns.first + RETURN_PERIOD <= now
+        // The stream would get the error "no leader", which it would have been spared if it had not been ended.
+        let is_stall_recent = self.service == Service::Stalled && now < self.since + LEADERLESS_GRACE * self.election;
+        if call.requires_leader && is_stall_recent {
+            return false;
+        }
+        if self.is_pinned(call.client) || self.has_returned(now, call) {
+            return true;
+        }
+        self.remember(now, call);
+        false
     }
 
     /// Whether a login without a quorum gets the retryable refusal. The Go client logs in before it reopens a watch,
@@ -177,7 +245,7 @@ impl Diversion {
     pub fn refuses_failed_login(&self, retries: Retries) -> bool {
         match retries {
             Retries::Refusals => self.expects_logins,
-            Retries::Unknown => self.service != Service::Normal,
+            Retries::Unknown | Retries::Probe => self.service != Service::Normal,
             Retries::Nowhere => false,
         }
     }
@@ -186,20 +254,21 @@ impl Diversion {
         self.expects_logins = self.service != Service::Normal;
     }
 
-    /// Whether a watch stream must end. A member that still applies entries keeps its watches.
+    /// Whether a watch stream must end.
     #[must_use]
     pub fn ends_watch(&self, now: Duration, opened: Duration, call: Call) -> bool {
         if mutated!(StaleWatchKept) {
             return false;
         }
-        match (self.service, call.retries) {
-            (Service::Normal | Service::Degraded, _) | (_, Retries::Nowhere) => false,
-            (Service::Stalled, Retries::Unknown) => {
-                // A client that requires a leader expects its stream to end.
-                let stall_max = if call.requires_leader { self.request_timeout } else { PLAIN_WATCH_STALL_MAX };
-                self.since + stall_max <= now && opened + RETURN_GAP_MAX <= now
-            }
-            (Service::Stalled, Retries::Refusals) => opened + RETURN_GAP_MAX / 2 <= now,
+        if self.service != Service::Stalled || now < opened + WATCH_AGE_MIN {
+            return false;
+        }
+        match call.retries {
+            Retries::Refusals => !self.is_pinned(call.client),
+            // A client that requires a leader expects its stream to end.
+            Retries::Unknown if call.requires_leader => self.is_long_outage(now),
+            Retries::Unknown => self.since + PLAIN_WATCH_STALL_MAX <= now,
+            Retries::Nowhere | Retries::Probe => false,
         }
     }
 
@@ -214,11 +283,11 @@ impl Diversion {
         self.service == Service::Stalled && call.retries != Retries::Nowhere
     }
 
-    /// A keep-alive stream has only a few attempts before its leases expire. Round-robin skips an endpoint while it
-    /// connects, so a delayed handshake sends the next attempt elsewhere. Later, that would only delay other requests.
+    /// A keep-alive stream has only a few attempts before its leases expire, so the next one must go elsewhere. In a
+    /// long outage they have expired, and a pause would only delay other requests.
     pub fn on_keep_alive_disconnected(&mut self, now: Duration, host: IpAddr) {
-        if !self.is_long_outage(now) && self.paused_until.len() < TRACKED_MAX {
-            self.paused_until.insert(host, now + HANDSHAKE_PAUSE);
+        if !self.is_long_outage(now) {
+            self.pause_handshakes(now, host);
         }
     }
 
@@ -240,59 +309,83 @@ mod tests {
         let mut diversion = Diversion::new(ms(7_000), ms(1_000));
         diversion.set_service(ms(0), service);
         let client = SocketAddr::from(([10, 0, 0, 1], 1));
-        (
-            diversion,
-            Call { client, retries, digest: 0, timeout: None, has_local_response: false, requires_leader: false },
-        )
+        (diversion, Call { client, retries, digest: 0, timeout: None, requires_leader: false })
+    }
+
+    fn is_diverted(diversion: &mut Diversion, now: u64, call: Call) -> bool {
+        diversion.admit(ms(now), call) == Verdict::Divert && diversion.divert(ms(now), call)
     }
 
     #[test]
-    fn retries_reveal_a_single_endpoint_but_equal_requests_do_not() {
-        for is_retry in [true, false] {
-            let (mut diversion, call) = start(Service::Degraded, Retries::Refusals);
-            let served = (0..1_000).step_by(25).find(|now| {
-                let timeout = Some(ms(if is_retry { 2_000 - now } else { 2_000 }));
-                diversion.admit(ms(*now), Call { timeout, ..call }) == Verdict::Serve
-            });
-            assert_eq!(served, is_retry.then_some(300));
-            assert_eq!(diversion.admit(ms(1_000), Call { digest: 1, ..call }) == Verdict::Serve, is_retry);
+    fn request_that_returns_is_served_and_pins_its_connection_but_an_equal_one_does_not() {
+        for has_returned in [true, false] {
+            let (mut diversion, call) = start(Service::Stalled, Retries::Refusals);
+            assert!(is_diverted(&mut diversion, 0, Call { timeout: Some(ms(2_000)), ..call }));
+            assert_eq!(diversion.handshake_delay(ms(100), call.client.ip()), ms(600));
+            let timeout = Some(ms(if has_returned { 1_330 } else { 2_000 }));
+            assert_eq!(is_diverted(&mut diversion, 700, Call { timeout, ..call }), !has_returned);
+            assert_eq!(is_diverted(&mut diversion, 800, Call { digest: 1, ..call }), !has_returned);
+            diversion.set_service(ms(10_700), Service::Stalled);
+            assert!(is_diverted(&mut diversion, 10_700, Call { digest: 2, ..call }), "the pin has expired");
         }
     }
 
     #[test]
-    fn client_that_may_not_retry_is_refused_only_after_the_request_timeout() {
+    fn new_request_that_arrives_just_ahead_of_a_returning_one_is_served() {
+        let (mut diversion, call) = start(Service::Stalled, Retries::Refusals);
+        assert!(is_diverted(&mut diversion, 0, call));
+        let new = Call { digest: 1, ..call };
+        assert_eq!(diversion.admit(ms(700), new), Verdict::Divert);
+        assert_eq!(diversion.admit(ms(701), call), Verdict::Serve);
+        assert!(!diversion.divert(ms(710), new));
+    }
+
+    #[test]
+    fn recovery_ends_the_pause_of_handshakes() {
+        let (mut diversion, call) = start(Service::Stalled, Retries::Refusals);
+        assert!(is_diverted(&mut diversion, 0, call));
+        diversion.set_service(ms(200), Service::Normal);
+        assert_eq!(diversion.handshake_delay(ms(200), call.client.ip()), ms(0));
+    }
+
+    #[test]
+    fn client_that_may_not_retry_is_never_refused() {
         let (mut diversion, call) = start(Service::Stalled, Retries::Unknown);
         assert_eq!(diversion.admit(ms(6_999), call), Verdict::Serve);
-        assert_eq!(diversion.admit(ms(7_000), call), Verdict::Disconnect(ms(0)));
+        assert_eq!(diversion.admit(ms(7_000), call), Verdict::ServeAndClose);
         assert_eq!(diversion.admit(ms(7_000), Call { retries: Retries::Nowhere, ..call }), Verdict::Serve);
+    }
+
+    #[test]
+    fn degraded_member_serves_a_request_that_could_not_wait_for_a_handshake() {
+        let (mut diversion, call) = start(Service::Degraded, Retries::Refusals);
+        let verdicts = [999, 1_000].map(|timeout| diversion.admit(ms(0), Call { timeout: Some(ms(timeout)), ..call }));
+        assert_eq!(verdicts, [Verdict::Serve, Verdict::Divert]);
     }
 
     #[test]
     fn full_table_serves_instead_of_growing() {
         let (mut diversion, call) = start(Service::Degraded, Retries::Refusals);
-        let served = (0..100_000).position(|digest| diversion.admit(ms(0), Call { digest, ..call }) == Verdict::Serve);
+        let served = (0..100_000).position(|digest| !is_diverted(&mut diversion, 0, Call { digest, ..call }));
         assert_eq!((served, diversion.refused.len()), (Some(TRACKED_MAX), TRACKED_MAX));
     }
 
     #[test]
     fn reopened_watch_is_spared_the_error_no_leader_during_a_short_partition() {
-        let (mut diversion, call) = start(Service::Stalled, Retries::Refusals);
-        let call = Call { has_local_response: true, requires_leader: true, ..call };
-        assert_eq!((0..9_000).step_by(25).find(|now| diversion.admit(ms(*now), call) == Verdict::Serve), Some(3_000));
+        for (requires_leader, admitted_at) in [(false, 400), (true, 3_400)] {
+            let (mut diversion, call) = start(Service::Stalled, Retries::Refusals);
+            let call = Call { requires_leader, ..call };
+            assert_eq!((0..9_000).step_by(25).find(|now| diversion.admits_stream(ms(*now), call)), Some(admitted_at));
+        }
     }
 
     #[test]
-    fn watch_that_returns_during_a_long_outage_does_not_wait_for_another_timeout() {
-        let (diversion, call) = start(Service::Stalled, Retries::Unknown);
-        let call = Call { requires_leader: true, ..call };
-        assert!(!diversion.ends_watch(ms(6_999), ms(0), call));
-        assert!(diversion.ends_watch(ms(9_000), ms(8_000), call));
-    }
-
-    #[test]
-    fn plain_watch_is_kept_through_two_minutes_of_a_stall() {
-        let (diversion, call) = start(Service::Stalled, Retries::Unknown);
-        assert_eq!([119_999, 120_000].map(|now| diversion.ends_watch(ms(now), ms(0), call)), [false, true]);
+    fn plain_watch_is_kept_through_two_minutes_of_a_stall_unless_it_requires_a_leader() {
+        for (requires_leader, ended_at) in [(false, 120_000), (true, 7_000)] {
+            let (diversion, call) = start(Service::Stalled, Retries::Unknown);
+            let ends = |now| diversion.ends_watch(ms(now), ms(0), Call { requires_leader, ..call });
+            assert_eq!([ended_at - 1, ended_at].map(ends), [false, true]);
+        }
     }
 
     #[test]
@@ -302,15 +395,6 @@ mod tests {
             diversion.ends_keep_alive(call)
         };
         assert_eq!([Retries::Refusals, Retries::Unknown, Retries::Nowhere].map(ends), [true, true, false]);
-    }
-
-    #[test]
-    fn only_endpoint_serves_before_any_deadline() {
-        for deadline in (10..1_000).step_by(10) {
-            let (mut diversion, call) = start(Service::Degraded, Retries::Refusals);
-            let attempt = |now| diversion.admit(ms(now), Call { timeout: Some(ms(deadline - now)), ..call });
-            assert!((0..deadline).step_by(25).map(attempt).any(|verdict| verdict == Verdict::Serve), "{deadline} ms");
-        }
     }
 
     #[test]

@@ -10,6 +10,8 @@ use tonic::{Code, Status};
 
 /// Request metadata with which a client avoids [`Refused::Diverted`].
 pub const SINGLE_ENDPOINT_KEY: &str = "detcd-single-endpoint";
+/// Request metadata with which a health check gets [`Refused::Diverted`] whenever other clients would.
+pub const HEALTH_PROBE_KEY: &str = "detcd-health-probe";
 /// The response metadata in which a member warns about a successful response. `detcdctl` prints it.
 pub const WARNING_KEY: &str = "detcd-warning";
 

@@ -64,7 +64,7 @@ impl BalancedClient {
     pub(crate) fn pick(&self) -> (LocalClient, Request<()>) {
         let mut position = self.position.lock().expect("a panic ends the run");
         let mut order = (1..=self.endpoints.len()).map(|step| (*position + step) % self.endpoints.len());
-        *position = order.find(|at| self.endpoints[*at].is_open() && !(self.is_connecting)(*at)).unwrap_or(0);
+        *position = order.find(|at| self.is_ready(*at)).unwrap_or(0);
         let mut head = Request::new(());
         if self.go_attempts.is_some() {
             head.metadata_mut().insert("client-api-version", "3.7".parse().expect("ASCII"));
@@ -74,9 +74,13 @@ impl BalancedClient {
         (self.endpoints[*position].clone(), head)
     }
 
+    fn is_ready(&self, position: usize) -> bool {
+        self.endpoints[position].is_open() && !(self.is_connecting)(position)
+    }
+
     /// The Go client waits for a connection before each attempt. A plain client fails at once.
     pub(crate) async fn wait_until_ready(&self) {
-        while self.go_attempts.is_some() && !self.endpoints.iter().any(LocalClient::is_open) {
+        while self.go_attempts.is_some() && !(0..self.endpoints.len()).any(|at| self.is_ready(at)) {
             sleep(RECONNECT_INTERVAL).await;
         }
     }

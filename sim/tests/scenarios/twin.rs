@@ -124,15 +124,17 @@ fn slow_member_serves_clients_that_rarely_retry() {
 }
 
 #[test]
-fn client_with_three_attempts_fails_in_a_short_partition_and_the_finding_shrinks() {
+fn client_with_three_attempts_outwaits_a_partition_of_its_only_endpoint() {
     let reader = client(Library::Go { attempts: 3 }, Some(1), Work::Reads { per_second: 10 });
+    let with_deadline = Client { deadline_millis: Some(5_000), ..reader };
     let partition = spell(1_500, 4_000, Fault::Isolated { member: 1 });
-    let unrelated = spell(500, 500, Fault::Links { round_trip_millis: 10, bytes_per_second: None });
-    let bystander = client(GO, Some(0), Work::Reads { per_second: 2 });
-    let situation = three_members(7_000, &[unrelated, partition], &[bystander, reader]);
-    let finding = assert_still_fails(&situation, KnownFailure::RefusalIsNotRetried, &[Policy::ClientDiversion]);
-    let shrunk = finding.shrink(Policies::ALL_ENABLED).unwrap().situation;
-    assert_eq!((shrunk.spells, shrunk.clients), (vec![partition], vec![reader]));
+    assert_no_harm(&three_members(7_000, &[partition], &[reader, with_deadline]));
+}
+
+#[test]
+fn client_without_retries_is_served_as_a_long_partition_ends() {
+    let reader = client(Library::Plain, Some(1), Work::Reads { per_second: 10 });
+    assert_no_harm(&three_members(14_000, &[spell(1_000, 12_000, Fault::Isolated { member: 1 })], &[reader]));
 }
 
 #[test]
@@ -143,12 +145,12 @@ fn slow_leader_stays_if_the_quorum_needs_its_disk() {
 }
 
 #[test]
-fn handover_pauses_clients_while_the_disks_are_slow_in_turn() {
+fn leadership_stays_while_the_disks_are_briefly_slow_in_turn() {
     let in_turn = Fault::SlowDisks { disks: Disks::InTurn { turn_millis: 3_000 }, sync_millis: 2_247 };
     let spells = [spell(1_100, 350, slow_disks(941)), spell(900, 5_150, in_turn)];
     let writer = client(GO, Some(1), Work::Writes { per_second: 6, value_bytes: 25 });
     let situation = three_members(12_000, &spells, &[client(GO, Some(0), Work::Reads { per_second: 30 }), writer]);
-    assert_still_fails(&situation, KnownFailure::HandoverDelaysRequests, &[Policy::LeaderHandover]);
+    assert_no_harm(&situation);
 }
 
 #[test]
@@ -175,11 +177,16 @@ fn abandoned_lease_expires_on_time_despite_a_handover() {
 }
 
 #[test]
-fn import_suffers_on_a_disk_that_has_just_slowed_down() {
+fn import_suffers_on_a_disk_that_has_just_slowed_down_and_the_finding_shrinks() {
     let import = client(GO, None, Work::Import { start_millis: 1_100, puts: 600, value_bytes: 50_000 });
     let slowed = three_members(12_000, &[spell(1_000, 11_000, slow_disks(300))], &[import]);
     let situation = Situation { members: 1, has_metronome: false, ..slowed };
-    assert_still_fails(&situation, KnownFailure::SlowSyncsPassForOverload, &[Policy::LoadShedding]);
+    let mut cluttered = situation.clone();
+    cluttered.spells.push(spell(100, 200, Fault::Links { round_trip_millis: 10, bytes_per_second: None }));
+    cluttered.clients.push(client(GO, None, Work::QuietWatch));
+    let finding = assert_still_fails(&cluttered, KnownFailure::SlowSyncsPassForOverload, &[Policy::LoadShedding]);
+    let shrunk = finding.shrink(Policies::ALL_ENABLED).unwrap().situation;
+    assert_eq!((shrunk.spells, shrunk.clients), (situation.spells, situation.clients));
 }
 
 /// Fast failover shortens this client's pause.

@@ -53,7 +53,7 @@ const CONNECTION_WINDOW_BYTES: u32 = 128 << 20;
 /// The TLS and HTTP/2 buffers that a connection allocates on its first bytes. Thousands may do so at once.
 const BUFFERS_BYTES: usize = 32 << 10;
 
-/// A sick member closes no younger connection, which limits the rate of handshakes.
+/// A younger connection counts as [new](Reconnect::is_new).
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The protocols served on an address.
@@ -150,7 +150,7 @@ pub(crate) async fn until_closed(mut closed: watch::Receiver<bool>) {
     let _ = closed.wait_for(|closed| *closed).await;
 }
 
-async fn until_closed_or(closed: watch::Receiver<bool>, Reconnect(signal): Reconnect) {
+async fn until_closed_or(closed: watch::Receiver<bool>, Reconnect { signal, .. }: Reconnect) {
     futures_util::future::select(pin!(until_closed(closed)), pin!(signal.notified())).await;
 }
 
@@ -193,7 +193,7 @@ async fn serve_connection(
     let mut shutdown = pin!(until_closed_or(closed, reconnect.clone()));
     let remote_address = accepted.remote_address;
     if let Some(diverter) = handlers.active_diverter() {
-        tokio::time::sleep(diverter.handshake_delay(remote_address.ip())).await;
+        diverter.delay_handshake(remote_address.ip()).await;
     }
     let opened = tokio::select! {
         biased;
@@ -229,8 +229,9 @@ async fn serve_connection(
             request.extensions_mut().insert(request_takeover.clone());
         }
         request.extensions_mut().insert(remote_address);
-        if handlers.active_diverter().is_some() && RECONNECT_INTERVAL <= accepted_at.elapsed() {
-            request.extensions_mut().insert(reconnect.clone());
+        if handlers.active_diverter().is_some() {
+            let is_new = accepted_at.elapsed() < RECONNECT_INTERVAL;
+            request.extensions_mut().insert(Reconnect { is_new, ..reconnect.clone() });
         }
         if is_tls {
             request.extensions_mut().insert(OverTls);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use detcd_common::status::HEALTH_PROBE_KEY;
 use detcd_proto::etcdserverpb as pb;
 use http::HeaderMap;
 use tonic::{Code, Status};
@@ -45,13 +46,14 @@ pub(super) fn probe() -> pb::RangeRequest {
     pb::RangeRequest { key: "\0".into(), keys_only: true, ..Default::default() }
 }
 
-/// Allows a sick member to refuse a probe. Without the deadline, it would take the probes for the retries of a client
-/// with no other endpoint.
+/// Asks a sick member to refuse a probe, but to keep the connection. An earlier release needs the Go client's header for
+/// that, and a deadline, without which it would take the probes for the retries of a client with no other endpoint.
 pub(super) fn refusable() -> HeaderMap {
     let mut request = tonic::Request::new(());
     request.set_timeout(TIMEOUT);
     let mut headers = request.into_parts().0.into_headers();
     headers.insert("client-api-version", http::HeaderValue::from_static("3.7"));
+    headers.insert(HEALTH_PROBE_KEY, http::HeaderValue::from_static("true"));
     headers
 }
 

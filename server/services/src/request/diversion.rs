@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use detcd_common::status::{Refused, SINGLE_ENDPOINT_KEY};
-use detcd_core::health::diversion::{Call, Diversion, Retries, Verdict};
+use detcd_common::status::{HEALTH_PROBE_KEY, Refused, SINGLE_ENDPOINT_KEY};
+use detcd_core::health::diversion::{Call, DIVERSION_DELAY, Diversion, Retries, Verdict};
 use detcd_core::health::{Assessment, Service};
 use detcd_core::policy::{Policies, Policy};
 use detcd_io::clock::Instant;
@@ -22,7 +22,23 @@ use super::{header, timeout};
 
 /// A request extension that makes its connection send GOAWAY.
 #[derive(Clone, Debug, Default)]
-pub struct Reconnect(pub Arc<Notify>);
+pub struct Reconnect {
+    pub signal: Arc<Notify>,
+    /// Whether the connection was opened a moment ago.
+    pub is_new: bool,
+}
+
+impl Reconnect {
+    /// Spares a new connection, which limits the rate of handshakes.
+    fn close_unless_new(&self) {
+        if !self.is_new {
+            self.signal.notify_one();
+        }
+    }
+}
+
+/// How often a connection that waits for its handshake checks whether the member has recovered.
+const RECOVERY_POLL: Duration = Duration::from_millis(50);
 
 /// The last assessment of the health monitor, and its effect on clients.
 #[derive(Debug)]
@@ -47,7 +63,7 @@ pub(crate) struct StreamCall {
 
 impl StreamCall {
     pub(crate) fn of<T>(request: &Request<T>) -> Self {
-        let call = Call { timeout: None, has_local_response: true, ..describe(request, &[]) };
+        let call = Call { timeout: None, ..describe(request, &[]) };
         Self { call, reconnect: request.extensions().get().cloned() }
     }
 
@@ -58,23 +74,25 @@ impl StreamCall {
 
 pub(crate) fn retries<T>(request: &Request<T>) -> Retries {
     let find = |key| header::find(request.metadata().as_ref(), key);
-    match (find(SINGLE_ENDPOINT_KEY), find("client-api-version")) {
-        (Some(_), _) => Retries::Nowhere,
-        (None, Some(_)) => Retries::Refusals,
-        (None, None) => Retries::Unknown,
+    if find(SINGLE_ENDPOINT_KEY).is_some() {
+        Retries::Nowhere
+    } else if find(HEALTH_PROBE_KEY).is_some() {
+        Retries::Probe
+    } else if find("client-api-version").is_some() {
+        Retries::Refusals
+    } else {
+        Retries::Unknown
     }
 }
 
 fn describe<T>(request: &Request<T>, message: &[u8]) -> Call {
     let headers = request.metadata().as_ref();
-    let requires_leader = header::requires_leader(headers);
     Call {
         client: request.extensions().get().copied().unwrap_or_else(|| SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))),
         retries: retries(request),
         digest: BuildHasherDefault::<DefaultHasher>::new().hash_one((type_name::<T>(), message)),
         timeout: timeout::of(headers),
-        has_local_response: requires_leader,
-        requires_leader,
+        requires_leader: header::requires_leader(headers),
     }
 }
 
@@ -119,6 +137,14 @@ impl Diverter {
         self.policy().handshake_delay(self.epoch.elapsed(), host)
     }
 
+    /// Waits for [`Self::handshake_delay`], or until the member has recovered.
+    pub async fn delay_handshake(&self, host: IpAddr) {
+        let deadline = Instant::now() + self.handshake_delay(host);
+        while self.is_active() && Instant::now() < deadline {
+            tokio::time::sleep(RECOVERY_POLL).await;
+        }
+    }
+
     fn refusal(&self) -> Status {
         assert!(self.is_enabled, "a client was diverted although diversion is disabled");
         Mark::ClientDiverted.hit();
@@ -148,11 +174,26 @@ impl Diverter {
 
     async fn admit_call<T>(&self, request: &Request<T>, call: Call) -> Result<(), Status> {
         let verdict = self.policy().admit(self.epoch.elapsed(), call);
-        if let Verdict::Disconnect(delay) = verdict {
-            request.extensions().get().into_iter().for_each(|Reconnect(signal)| signal.notify_one());
-            tokio::time::sleep(delay).await;
+        let reconnect = request.extensions().get::<Reconnect>();
+        match verdict {
+            Verdict::Serve => Ok(()),
+            Verdict::ServeAndClose => {
+                reconnect.into_iter().for_each(Reconnect::close_unless_new);
+                Ok(())
+            }
+            Verdict::Refuse => Err(self.refusal()),
+            Verdict::Divert => {
+                tokio::time::sleep(DIVERSION_DELAY).await;
+                if !self.policy().divert(self.epoch.elapsed(), call) {
+                    return Ok(());
+                }
+                // Here the pause of handshakes limits their rate.
+                if let Some(reconnect) = reconnect {
+                    reconnect.signal.notify_one();
+                }
+                Err(self.refusal())
+            }
         }
-        if verdict == Verdict::Serve { Ok(()) } else { Err(self.refusal()) }
     }
 
     /// This is the only refusal that may follow a proposal: a repeated login merely creates another token.
@@ -165,7 +206,7 @@ impl Diverter {
     }
 
     pub(crate) fn admit_watch(&self, stream: &StreamCall) -> Result<(), Status> {
-        let is_admitted = !self.is_active() || self.policy().admit(self.epoch.elapsed(), stream.call) == Verdict::Serve;
+        let is_admitted = !self.is_active() || self.policy().admits_stream(self.epoch.elapsed(), stream.call);
         if is_admitted { Ok(()) } else { Err(self.refusal()) }
     }
 
@@ -175,9 +216,9 @@ impl Diverter {
     }
 
     fn disconnect_keep_alive(&self, stream: &StreamCall) {
-        if let Some(Reconnect(signal)) = &stream.reconnect {
+        if let Some(reconnect) = stream.reconnect.as_ref().filter(|reconnect| !reconnect.is_new) {
             self.policy().on_keep_alive_disconnected(self.epoch.elapsed(), stream.call.client.ip());
-            signal.notify_one();
+            reconnect.signal.notify_one();
         }
     }
 
@@ -187,7 +228,7 @@ impl Diverter {
         loop {
             self.ticked.notified().await;
             if self.policy().ends_watch(self.epoch.elapsed(), opened, stream.call) {
-                stream.reconnect.iter().for_each(|Reconnect(signal)| signal.notify_one());
+                stream.reconnect.iter().for_each(Reconnect::close_unless_new);
                 return self.refusal();
             }
         }

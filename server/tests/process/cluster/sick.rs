@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use detcd_common::status::HEALTH_PROBE_KEY;
 use detcd_core::backup::segment::Segment;
 use detcd_proto::etcdserverpb as pb;
 use nix::sys::signal::Signal;
@@ -98,10 +99,14 @@ async fn follower_with_a_hung_wal_responds_is_named_and_recovers() {
     assert_eq!(count(sick, false).await, Ok(1), "the member can serve, so it does");
     fill_window_of_appends(&cluster.nodes[leader]).await;
     sick.test_dir.wait_for_log("sending clients to other members").await;
-    assert_eq!(count(sick, false).await.unwrap_err(), REFUSAL);
-    let list = sick.cluster().member_list(as_go_client(pb::MemberListRequest { linearizable: true })).await;
-    assert_eq!(list.unwrap_err().message(), REFUSAL);
+    let mut list = as_go_client(pb::MemberListRequest { linearizable: true });
+    list.metadata_mut().insert(HEALTH_PROBE_KEY, "true".parse().unwrap());
+    assert_eq!(sick.cluster().member_list(list).await.unwrap_err().message(), REFUSAL);
     assert_eq!(count(sick, true).await, Ok(1));
+    assert_eq!(count(sick, false).await.unwrap_err(), REFUSAL);
+    // Unlike gRPC's Go library, hyper can still send a request on a connection that is closing.
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    assert_eq!(count(sick, false).await, Ok(1), "a request that returns is served");
     delay(sick, 0, 0);
     sick.test_dir.wait_for_log("no longer sending clients").await;
     assert_eq!(count(sick, false).await, Ok(1));
