@@ -26,6 +26,7 @@ const (
 	refused           = "refused-instead-of-delayed"
 	importTimesOut    = "import-times-out-on-slowed-disks"
 	maintenanceIsSlow = "maintenance-is-slow"
+	stopsAtOnce       = "stopping-member-does-not-linger"
 )
 
 // The first entry that matches names a finding.
@@ -38,6 +39,7 @@ var knownFailures = []knownFailure{
 	}},
 	{diverted, func(f Finding) bool { return len(f.Situation.Spells) > 0 && f.failsWith(diversionError) }},
 	{refused, func(f Finding) bool { return f.failsWith("too many requests", "--memory-budget") }},
+	{stopsAtOnce, Finding.followsFromAStop},
 	{drainLosesQuorum, func(f Finding) bool {
 		return f.Situation.has(Drained) && f.Situation.hasFsyncOf(time.Hour) && f.clusterPausesLonger()
 	}},
@@ -86,6 +88,26 @@ func (f Finding) clusterPausesLonger() bool {
 	cluster := len(f.Situation.Clients)
 	own, twin := f.Pair.Subject.Experiences[cluster], f.Pair.Twin.Experiences[cluster]
 	return own.LongestPause > 5*time.Second && LongerPause.isSuffered(own, twin)
+}
+
+// followsFromAStop reports whether the harm can be explained by the 7 s for which etcd keeps running after SIGTERM, if it
+// has open streams. In that time it serves those streams, and it still counts toward the quorum.
+func (f Finding) followsFromAStop() bool {
+	holdsStream := func(client Client) bool {
+		return client.Work.Kind.isWatch() || client.Work.Kind == RenewedLeases || client.Work.Kind == LockWait
+	}
+	client, situation := f.Client(), f.Situation
+	return slices.ContainsFunc(situation.Spells, func(stop Spell) bool {
+		if stop.Fault != Stopped && stop.Fault != Drained || f.Harm == MissedEvent {
+			return false
+		}
+		hasNoOtherEndpoint := situation.Cluster.Members == 1 || client.Route == OneMember && client.Member == stop.Member
+		losesQuorum := situation.Cluster.Members == 3 && slices.ContainsFunc(situation.Spells, func(other Spell) bool {
+			isOut := other.Fault.stopsProcess() || other.Fault == Isolated
+			return isOut && other.Member != stop.Member && other.Start < stop.Start+7*second && stop.Start < other.Start+other.Length
+		})
+		return hasNoOtherEndpoint && holdsStream(client) || losesQuorum && slices.ContainsFunc(situation.Clients, holdsStream)
+	})
 }
 
 func (s Situation) hasFsyncOf(atLeast time.Duration) bool {

@@ -119,6 +119,16 @@ var pins = []pin{
 		Clients: []Client{writer, {Library: Go, Work: Work{Kind: AbandonedLease, TTL: 10 * second}}},
 	}},
 
+	{"stop/only-endpoint-of-a-lease", stopsAtOnce, Situation{
+		Cluster: three, Load: 12 * second, Spells: []Spell{{Start: 1900 * ms, Length: 9 * second, Fault: Stopped}},
+		Clients: []Client{{Library: Go, Route: OneMember, Work: Work{Kind: RenewedLeases, Count: 9, TTL: 5 * second}}},
+	}},
+	{"stop/beside-a-short-partition", stopsAtOnce, Situation{
+		Cluster: three, Load: 12 * second,
+		Spells:  []Spell{{Start: 600 * ms, Length: 11 * second, Fault: Stopped}, {Start: 2500 * ms, Length: 3700 * ms, Fault: Isolated, Member: 2}},
+		Clients: []Client{{Library: Go, Route: OneMember, Work: Work{Kind: LockWait, Count: 1}}},
+	}},
+
 	{"load/many-lists", refused, job(limited(1, 4096), Work{Kind: Lists, Count: 1_000, Workers: 1_000, Bytes: 1_000_000})},
 	{"load/lists-in-512-mib", refused, job(limited(1, 512), Work{Kind: Lists, Count: 100, Workers: 100, Bytes: 500_000})},
 	{"load/large-read", refused, job(limited(1, 384), Work{Kind: Lists, Count: 1, Workers: 1, Bytes: 60_000_000})},
