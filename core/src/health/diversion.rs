@@ -77,6 +77,8 @@ pub struct Call {
     pub digest: u64,
     pub timeout: Option<Duration>,
     pub requires_leader: bool,
+    /// Whether the client of a stream has sent its last request.
+    pub is_half_closed: bool,
 }
 
 /// What the attempts of a request share.
@@ -274,13 +276,20 @@ impl Diversion {
 
     /// Whether a keep-alive stream must end, whose renewal is overdue. Renewals need no local disk, so the others stay.
     ///
-    /// This also applies to clients that may not retry. Their leases would expire while they waited.
+    /// A client that opens another stream must do so before its leases expire. Besides the Go client, that is one that
+    /// requires a leader, because etcd ends its stream too, and one that uses a stream per renewal. Any other client may
+    /// never open another, so its stream waits for as long as it would on etcd.
     #[must_use]
     pub fn ends_keep_alive(&self, call: Call) -> bool {
         if mutated!(StuckRenewalKept) {
             return false;
         }
-        self.service == Service::Stalled && call.retries != Retries::Nowhere
+        let opens_another = match call.retries {
+            Retries::Refusals => true,
+            Retries::Unknown => call.requires_leader || call.is_half_closed,
+            Retries::Nowhere | Retries::Probe => false,
+        };
+        self.service == Service::Stalled && opens_another
     }
 
     /// A keep-alive stream has only a few attempts before its leases expire, so the next one must go elsewhere. In a
@@ -309,7 +318,7 @@ mod tests {
         let mut diversion = Diversion::new(ms(7_000), ms(1_000));
         diversion.set_service(ms(0), service);
         let client = SocketAddr::from(([10, 0, 0, 1], 1));
-        (diversion, Call { client, retries, digest: 0, timeout: None, requires_leader: false })
+        (diversion, Call { client, retries, digest: 0, timeout: None, requires_leader: false, is_half_closed: false })
     }
 
     fn is_diverted(diversion: &mut Diversion, now: u64, call: Call) -> bool {
@@ -389,12 +398,13 @@ mod tests {
     }
 
     #[test]
-    fn stuck_keep_alive_ends_for_every_client_that_has_not_chosen_this_member() {
-        let ends = |retries| {
-            let (diversion, call) = start(Service::Stalled, retries);
-            diversion.ends_keep_alive(call)
-        };
-        assert_eq!([Retries::Refusals, Retries::Unknown, Retries::Nowhere].map(ends), [true, true, false]);
+    fn stuck_keep_alive_ends_only_if_its_client_opens_another() {
+        let (diversion, plain) = start(Service::Stalled, Retries::Unknown);
+        assert!(diversion.ends_keep_alive(Call { retries: Retries::Refusals, ..plain }));
+        assert!(diversion.ends_keep_alive(Call { requires_leader: true, ..plain }));
+        assert!(diversion.ends_keep_alive(Call { is_half_closed: true, ..plain }));
+        assert!(!diversion.ends_keep_alive(plain));
+        assert!(!diversion.ends_keep_alive(Call { retries: Retries::Nowhere, requires_leader: true, ..plain }));
     }
 
     #[test]

@@ -117,6 +117,12 @@ fn retries_of_a_read_outlast_a_partition_of_its_only_endpoint() {
 }
 
 #[test]
+fn keep_alive_that_is_never_reopened_survives_a_short_partition() {
+    let holder = client(Library::Plain, Some(1), Work::RenewedLease { ttl_seconds: 10 });
+    assert_no_harm(&three_members(20_000, &[spell(2_000, 4_000, Fault::Isolated { member: 1 })], &[holder]));
+}
+
+#[test]
 fn slow_member_serves_clients_that_rarely_retry() {
     let reader = client(Library::Go { attempts: 3 }, Some(0), Work::Reads { per_second: 10 });
     let lister = client(GO, None, Work::Lists { per_second: 10 });

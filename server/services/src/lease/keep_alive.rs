@@ -78,6 +78,9 @@ pub(crate) async fn serve<B: Backend>(
         if let Some(status) = unanswered.take_failure() {
             return Err(status);
         }
+        if requests.end.is_some() {
+            call.on_half_closed();
+        }
         let batches = unanswered.batches.len();
         let may_read = batches == 0 || batches < BATCHES_MAX && has_memory(member.driver().memory());
         tokio::select! {

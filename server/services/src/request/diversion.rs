@@ -59,12 +59,17 @@ pub struct Diverter {
 pub(crate) struct StreamCall {
     call: Call,
     reconnect: Option<Reconnect>,
+    is_half_closed: AtomicBool,
 }
 
 impl StreamCall {
     pub(crate) fn of<T>(request: &Request<T>) -> Self {
         let call = Call { timeout: None, ..describe(request, &[]) };
-        Self { call, reconnect: request.extensions().get().cloned() }
+        Self { call, reconnect: request.extensions().get().cloned(), is_half_closed: AtomicBool::new(false) }
+    }
+
+    pub(crate) fn on_half_closed(&self) {
+        self.is_half_closed.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn is_from_go_client(&self) -> bool {
@@ -93,6 +98,7 @@ fn describe<T>(request: &Request<T>, message: &[u8]) -> Call {
         digest: BuildHasherDefault::<DefaultHasher>::new().hash_one((type_name::<T>(), message)),
         timeout: timeout::of(headers),
         requires_leader: header::requires_leader(headers),
+        is_half_closed: false,
     }
 }
 
@@ -239,7 +245,8 @@ impl Diverter {
         let deadline = Instant::now() + timeout;
         loop {
             self.ticked.notified().await;
-            if deadline <= Instant::now() && self.policy().ends_keep_alive(stream.call) {
+            let call = Call { is_half_closed: stream.is_half_closed.load(Ordering::Relaxed), ..stream.call };
+            if deadline <= Instant::now() && self.policy().ends_keep_alive(call) {
                 self.disconnect_keep_alive(stream);
                 return self.refusal();
             }
