@@ -15,14 +15,6 @@ type knownFailure struct {
 }
 
 const (
-	noLeader          = "slow-disks-prevent-elections"
-	lostAtPause       = "writes-lost-at-a-paused-leader"
-	drainLosesQuorum  = "hung-member-is-ready"
-	watchCompacted    = "ended-watch-resumes-too-far-back"
-	streamEnded       = "stalled-member-ends-plain-streams"
-	diverted          = "diversion-fails-requests"
-	renewalHangs      = "renewal-hangs-at-an-isolated-member"
-	leaseReset        = "handover-resets-leases"
 	refused           = "refused-instead-of-delayed"
 	importTimesOut    = "import-times-out-on-slowed-disks"
 	maintenanceIsSlow = "maintenance-is-slow"
@@ -31,26 +23,8 @@ const (
 
 // The first entry that matches names a finding.
 var knownFailures = []knownFailure{
-	{watchCompacted, func(f Finding) bool {
-		return f.Situation.Compaction > 0 && len(f.Situation.Spells) > 0 && f.failsWith("has been compacted")
-	}},
-	{streamEnded, func(f Finding) bool {
-		return (f.Harm == EndedStream || f.Harm == LostLease) && f.failsWith(diversionError)
-	}},
-	{diverted, func(f Finding) bool { return len(f.Situation.Spells) > 0 && f.failsWith(diversionError) }},
 	{refused, func(f Finding) bool { return f.failsWith("too many requests", "--memory-budget") }},
 	{stopsAtOnce, Finding.followsFromAStop},
-	{drainLosesQuorum, func(f Finding) bool {
-		return f.Situation.has(Drained) && f.Situation.hasFsyncOf(time.Hour) && f.clusterPausesLonger()
-	}},
-	{noLeader, func(f Finding) bool { return f.Situation.hasFsyncOf(300*ms) && f.clusterPausesLonger() }},
-	{lostAtPause, func(f Finding) bool {
-		return f.Situation.silencesLeader() && f.Harm == FailedRequests && f.Client().Work.Kind == Puts && f.timesOut()
-	}},
-	{renewalHangs, func(f Finding) bool {
-		return f.Situation.has(Isolated) && f.Harm == LostLease && f.Client().Library != Go
-	}},
-	{leaseReset, func(f Finding) bool { return f.Situation.hasFsyncOf(100*ms) && f.Harm == LongerLease }},
 	{importTimesOut, func(f Finding) bool {
 		return f.Situation.hasFsyncOf(50*ms) && f.Client().Work.Kind == Import && (f.Harm == SlowerJob || f.timesOut())
 	}},
@@ -59,8 +33,6 @@ var knownFailures = []knownFailure{
 		return (kind == Defragment || kind == Snapshot) && (f.Harm == SlowerJob || f.timesOut())
 	}},
 }
-
-const diversionError = "there is no connection available"
 
 // classify returns the name of the known failure, or nothing for a new finding. Lost data is never excused.
 func classify(f Finding) string {
@@ -81,13 +53,6 @@ func (f Finding) failsWith(texts ...string) bool {
 
 func (f Finding) timesOut() bool {
 	return f.failsWith("timed out", "deadline exceeded", "Deadline", "DEADLINE_EXCEEDED", "Timeout")
-}
-
-// clusterPausesLonger reports whether writes stopped for longer than on etcd, and than one election explains.
-func (f Finding) clusterPausesLonger() bool {
-	cluster := len(f.Situation.Clients)
-	own, twin := f.Pair.Subject.Experiences[cluster], f.Pair.Twin.Experiences[cluster]
-	return own.LongestPause > 5*time.Second && LongerPause.isSuffered(own, twin)
 }
 
 // followsFromAStop reports whether the harm can be explained by the 7 s for which etcd keeps running after SIGTERM, if it
@@ -112,10 +77,4 @@ func (f Finding) followsFromAStop() bool {
 
 func (s Situation) hasFsyncOf(atLeast time.Duration) bool {
 	return slices.ContainsFunc(s.Spells, func(spell Spell) bool { return spell.Fsync >= atLeast })
-}
-
-func (s Situation) silencesLeader() bool {
-	return slices.ContainsFunc(s.Spells, func(spell Spell) bool {
-		return spell.Member == 0 && (spell.Fault == Paused || spell.Fault == Isolated)
-	})
 }

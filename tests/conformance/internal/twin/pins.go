@@ -62,28 +62,28 @@ var pins = []pin{
 		},
 	}},
 
-	{"sick/leader-restarts-on-slow-disks", noLeader, Situation{
+	{"sick/leader-restarts-on-slow-disks", "", Situation{
 		Cluster: three, Load: 15 * second, Clients: []Client{writer},
 		Spells: []Spell{{Length: 15 * second, Fault: SlowDisks, Fsync: 500 * ms}, {Start: 2 * second, Length: second, Fault: Stopped}},
 	}},
-	{"sick/leader-dies-beside-a-slow-follower", noLeader, Situation{
+	{"sick/leader-dies-beside-a-slow-follower", "", Situation{
 		Cluster: three, Load: 25 * second, Clients: []Client{writer},
 		Spells: []Spell{{Length: 25 * second, Fault: SlowDisk, Member: 1, Fsync: second}, {Start: second, Length: 24 * second, Fault: Killed}},
 	}},
-	{"sick/slow-leader-beside-a-silent-follower", noLeader, Situation{
+	{"sick/slow-leader-beside-a-silent-follower", "", Situation{
 		Cluster: three, Load: 15 * second, Clients: []Client{writer},
 		Spells: []Spell{{Length: 15 * second, Fault: Isolated, Member: 2}, {Start: second, Length: 14 * second, Fault: SlowDisk, Fsync: 1500 * ms}},
 	}},
-	{"sick/paused-leader", lostAtPause, Situation{
+	{"sick/paused-leader", "", Situation{
 		Cluster: three, Load: 7 * second, Spells: []Spell{{Start: second, Length: 3 * second, Fault: Paused}},
 		Clients: []Client{{Library: Go, Route: OneMember, Member: 1, Work: Work{Kind: Puts, Count: 50, Bytes: 400}}},
 	}},
-	{"sick/two-short-partitions", lostAtPause, Situation{
+	{"sick/two-short-partitions", "", Situation{
 		Cluster: three, Load: 8 * second,
 		Spells:  []Spell{{Start: 1400 * ms, Length: 2868 * ms, Fault: Isolated, Member: 2}, {Start: 1800 * ms, Length: 1365 * ms, Fault: Isolated}},
 		Clients: []Client{{Library: Go, Route: OneMember, Member: 2, Deadline: 5 * second, Work: Work{Kind: Puts, Count: 15, Bytes: 33}}},
 	}},
-	{"sick/drain-beside-a-hung-disk", drainLosesQuorum, Situation{
+	{"sick/drain-beside-a-hung-disk", "", Situation{
 		// Under a light load, the hung member still receives and applies entries.
 		Cluster: three, Load: 20 * second, Background: AtLeader,
 		Spells: []Spell{{Length: 20 * second, Fault: SlowDisk, Member: 1, Fsync: time.Hour}, {Start: 10 * second, Length: 10 * second, Fault: Drained, Member: 2}},
@@ -92,29 +92,36 @@ var pins = []pin{
 		Cluster: Cluster{Members: 3, RoundTrip: 200 * ms, IsOneDistant: true}, Load: 6 * second,
 		Clients: []Client{prober, {Library: Go, Route: OneMember, Work: Work{Kind: Import, Count: 300, Workers: 10, Bytes: 100_000}}},
 	}},
-	{"sick/hiccup-under-a-quiet-watch", watchCompacted, Situation{
+	{"sick/hiccup-under-a-quiet-watch", "", Situation{
 		Cluster: three, Load: 7 * second, Compaction: 500 * ms,
 		Spells:  []Spell{{Start: 2 * second, Length: 3 * second, Fault: SlowDisk, Fsync: 150 * ms}},
 		Clients: []Client{writer, {Library: Go, Route: OneMember, Work: Work{Kind: QuietWatch, Count: 1}}, {Library: Go, Route: OneMember, Work: Work{Kind: LockWait, Count: 1}}},
 	}},
-	{"sick/partition-under-a-plain-watch", streamEnded, Situation{
+	{"sick/partition-under-a-plain-watch", "", Situation{
 		Cluster: three, Load: 13 * second, Spells: []Spell{{Length: 13 * second, Fault: Isolated, Member: 1}},
 		Clients: []Client{{Library: GRPC, Route: OneMember, Member: 1, Work: Work{Kind: QuietWatch, Count: 1}}, {Library: JSON, Route: OneMember, Member: 1, Work: Work{Kind: QuietWatch, Count: 1}}},
 	}},
-	{"sick/streamed-lists-at-a-slow-member", diverted, Situation{
+	{"sick/streamed-lists-at-a-slow-member", "", Situation{
 		Cluster: three, Load: 6 * second, Spells: []Spell{{Length: 6 * second, Fault: SlowDisk, Fsync: 150 * ms}},
 		Clients: []Client{writer, {Library: Go, Work: Work{Kind: StreamedLists, Count: 20, Bytes: 10_000}}},
 	}},
-	{"sick/three-attempts-at-a-slow-member", diverted, Situation{
+	{"sick/three-attempts-at-a-slow-member", "", Situation{
 		Cluster: three, Load: 6 * second, Spells: []Spell{{Length: 6 * second, Fault: SlowDisk, Fsync: 150 * ms}},
 		Clients: []Client{writer, {Library: Go, Attempts: 3, Route: OneMember, Work: Work{Kind: Gets, Count: 20}}},
 	}},
-	{"sick/renewals-at-an-isolated-member", renewalHangs, Situation{
+	{"sick/three-attempts-in-a-short-partition", "", Situation{
+		Cluster: three, Load: 8 * second, Spells: []Spell{{Start: 1500 * ms, Length: 4 * second, Fault: Isolated, Member: 1}},
+		Clients: []Client{
+			{Library: Go, Attempts: 3, Route: OneMember, Member: 1, Work: Work{Kind: Gets, Count: 20}},
+			{Library: Go, Attempts: 3, Route: OneMember, Member: 1, Deadline: 5 * second, Work: Work{Kind: Gets, Count: 20}},
+		},
+	}},
+	{"sick/renewals-at-an-isolated-member", "", Situation{
 		Cluster: three, Load: 15 * second, Spells: []Spell{{Start: 3 * second, Length: 12 * second, Fault: Isolated, Member: 1}},
 		// Each client has one keep-alive stream, at any member.
 		Clients: []Client{jetcdHolder, jetcdHolder, jetcdHolder, jetcdHolder},
 	}},
-	{"sick/abandoned-lease-under-handovers", leaseReset, Situation{
+	{"sick/abandoned-lease-under-handovers", "", Situation{
 		Cluster: three, Load: 22 * second, Spells: []Spell{{Start: 5 * second, Length: 17 * second, Fault: SlowDisksInTurn, Fsync: 200 * ms}},
 		Clients: []Client{writer, {Library: Go, Work: Work{Kind: AbandonedLease, TTL: 10 * second}}},
 	}},

@@ -137,7 +137,7 @@ func TestKnownFailureHidesNoOtherFinding(t *testing.T) {
 		t.Errorf("a refusal is %q", name)
 	}
 	// None of these has a known cause on a healthy cluster.
-	for cause, harm := range map[string]Harm{"request timed out": FailedRequests, diversionError: FailedRequests, "too many requests": LostWrite} {
+	for cause, harm := range map[string]Harm{"request timed out": FailedRequests, "there is no connection available": FailedRequests, "too many requests": LostWrite} {
 		if name := classOf(cause, harm); name != "" {
 			t.Errorf("%q passes for %s", cause, name)
 		}
