@@ -31,8 +31,9 @@ type member struct {
 	server Server
 	disk   slow.Disk
 	// direct is the operator's client for this member alone.
-	direct *clientv3.Client
-	pid    atomic.Int64
+	direct     *clientv3.Client
+	pid        atomic.Int64
+	wasEvicted bool
 }
 
 func (m *member) launch() error {

@@ -102,6 +102,7 @@ func (r *run) inject(spell Spell) error {
 		if spell.Fault == Drained && !r.awaitEviction(spell) {
 			return nil
 		}
+		target.wasEvicted = spell.Fault == Drained
 		if spell.Fault != Killed {
 			// A member that does not stop in time is killed, as under systemd.
 			_, _ = target.Stop()

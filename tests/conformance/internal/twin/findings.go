@@ -53,8 +53,16 @@ func (p Pair) isConclusive(situation Situation) bool {
 
 // shows reports whether the finding's harm is in this pair too.
 func (f Finding) shows(pair Pair) bool {
-	return pair.isConclusive(f.Situation) &&
+	return pair.isConclusive(f.Situation) && !f.hasLostItsOnlyMemberAlone(pair) &&
 		f.Harm.isSuffered(pair.Subject.Experiences[f.Position], pair.Twin.Experiences[f.Position])
+}
+
+// hasLostItsOnlyMemberAlone reports whether a drain has stopped the client's only member, but is still waiting on etcd.
+// The operator wants that member stopped, so its absence is no harm. What the drain does to other clients still counts.
+func (f Finding) hasLostItsOnlyMemberAlone(pair Pair) bool {
+	client := f.Client()
+	return !f.isOfCluster() && client.Route == OneMember &&
+		slices.Contains(pair.Subject.Evicted, client.Member) && !slices.Contains(pair.Twin.Evicted, client.Member)
 }
 
 // differences returns the gravest harm of each client, because one harm often brings others with it.

@@ -40,6 +40,8 @@ type Outcome struct {
 	PeakMiB int
 	// Dir has the logs.
 	Dir string
+	// Evicted has the members that a drain has stopped.
+	Evicted []int
 }
 
 // Breakdown is why the cluster broke down, or nil.
@@ -124,7 +126,13 @@ func (s *Site) Play(ctx context.Context, situation Situation, servers ...Server)
 		experiences = make([]Experience, len(r.Clients)+1)
 		experiences[len(r.Clients)] = Experience{HasBrokenDown: true, FirstError: breakdown.Error()}
 	}
-	return Outcome{experiences, peakBytes() >> 20, r.dir}, ctx.Err()
+	outcome := Outcome{Experiences: experiences, PeakMiB: peakBytes() >> 20, Dir: r.dir}
+	for index, m := range r.members {
+		if m.wasEvicted {
+			outcome.Evicted = append(outcome.Evicted, index)
+		}
+	}
+	return outcome, ctx.Err()
 }
 
 func (r *run) checkMembersRun() error {

@@ -109,6 +109,18 @@ func TestDifferenceDoesNotCountIfEtcdWasShortOfMemory(t *testing.T) {
 	}
 }
 
+func TestDrainThatOnlyEtcdHoldsBackIsNoHarmToTheClientsOfThatMember(t *testing.T) {
+	situation := Situation{Clients: []Client{prober, writer}}
+	count := func(position int, evictedOnEtcd []int) int {
+		pair := pairWith(situation, position, "")
+		pair.Subject.Evicted, pair.Twin.Evicted = []int{prober.Member}, evictedOnEtcd
+		return len(differences(situation, pair))
+	}
+	if counts := []int{count(0, nil), count(0, []int{prober.Member}), count(1, nil)}; !slices.Equal(counts, []int{0, 1, 1}) {
+		t.Errorf("findings: %v", counts)
+	}
+}
+
 func TestShrinkingKeepsOnlyWhatTheHarmNeeds(t *testing.T) {
 	victim, cause := Client{Library: GRPC}, Spell{Fault: Paused}
 	situation := Situation{
