@@ -13,8 +13,8 @@
 //! the same request again. That request has *returned*. The member serves it, and *pins* its connection: for a while,
 //! it diverts nothing on it.
 //!
-//! A request is recognized by its host, its message and its deadline. Equal requests without a deadline can pass for one
-//! that has returned. Their client then waits here, as it would on etcd.
+//! A request is recognized by its host, its message and its deadline. Equal requests without a deadline can pass for
+//! one that has returned. Their client then waits here, as it would on etcd.
 //!
 //! Other clients may not retry. A stalled member only closes their connections, in case they use a load balancer.
 //!
@@ -34,9 +34,9 @@ use crate::mutants::mutated;
 
 /// Longer than the Go client waits before it reopens its keep-alive stream.
 const HANDSHAKE_PAUSE: Duration = Duration::from_millis(700);
-/// How long a request waits before it is diverted. After a handshake, new requests may arrive just ahead of the one that
-/// returns, and that one must get to pin their connection.
-pub const DIVERSION_DELAY: Duration = Duration::from_millis(10);
+/// How long a request waits before it is diverted. After a handshake, new requests may arrive just ahead of the one
+/// that returns, and that one must get to pin their connection.
+pub const DIVERSION_DELAY: Duration = Duration::from_millis(2);
 /// An equal request that arrives sooner after a refusal may have been sent before the connection was closed.
 const RETURN_AGE_MIN: Duration = Duration::from_millis(400);
 /// How long a refused request without a deadline is remembered.
@@ -223,8 +223,8 @@ impl Diversion {
         }
     }
 
-    /// Whether to accept a new watch or keep-alive stream. The Go client reopens those without a limit, so they are only
-    /// refused. Streams look alike, so one that seems to return pins nothing.
+    /// Whether to accept a new watch or keep-alive stream. The Go client reopens those without a limit, so they are
+    /// only refused. Streams look alike, so one that seems to return pins nothing.
     pub fn admits_stream(&mut self, now: Duration, call: Call) -> bool {
         if self.service == Service::Normal || call.retries != Retries::Refusals || self.refused.len() == TRACKED_MAX {
             return true;
@@ -277,8 +277,8 @@ impl Diversion {
     /// Whether a keep-alive stream must end, whose renewal is overdue. Renewals need no local disk, so the others stay.
     ///
     /// A client that opens another stream must do so before its leases expire. Besides the Go client, that is one that
-    /// requires a leader, because etcd ends its stream too, and one that uses a stream per renewal. Any other client may
-    /// never open another, so its stream waits for as long as it would on etcd.
+    /// requires a leader, because etcd ends its stream too, and one that uses a stream per renewal. Any other client
+    /// may never open another, so its stream waits for as long as it would on etcd.
     #[must_use]
     pub fn ends_keep_alive(&self, call: Call) -> bool {
         if mutated!(StuckRenewalKept) {
@@ -346,7 +346,7 @@ mod tests {
         let new = Call { digest: 1, ..call };
         assert_eq!(diversion.admit(ms(700), new), Verdict::Divert);
         assert_eq!(diversion.admit(ms(701), call), Verdict::Serve);
-        assert!(!diversion.divert(ms(710), new));
+        assert!(!diversion.divert(ms(702), new));
     }
 
     #[test]

@@ -54,8 +54,8 @@ pub(crate) struct BalancedClient {
     pub(crate) go_attempts: Option<usize>,
     pub(crate) address: SocketAddr,
     pub(crate) endpoints: Vec<LocalClient>,
-    /// Whether the member at this position delays this client's handshake.
-    pub(crate) is_connecting: Box<dyn Fn(usize) -> bool + Send + Sync>,
+    /// How much longer the member at this position delays this client's handshake.
+    pub(crate) handshake_delay: Box<dyn Fn(usize) -> Duration + Send + Sync>,
     pub(crate) position: Mutex<usize>,
 }
 
@@ -75,13 +75,15 @@ impl BalancedClient {
     }
 
     fn is_ready(&self, position: usize) -> bool {
-        self.endpoints[position].is_open() && !(self.is_connecting)(position)
+        self.endpoints[position].is_open() && (self.handshake_delay)(position).is_zero()
     }
 
     /// The Go client waits for a connection before each attempt. A plain client fails at once.
     pub(crate) async fn wait_until_ready(&self) {
         while self.go_attempts.is_some() && !(0..self.endpoints.len()).any(|at| self.is_ready(at)) {
-            sleep(RECONNECT_INTERVAL).await;
+            // All waiting requests are sent as soon as a handshake completes.
+            let delays = (0..self.endpoints.len()).map(&self.handshake_delay).filter(|delay| !delay.is_zero());
+            sleep(delays.fold(RECONNECT_INTERVAL, Duration::min)).await;
         }
     }
 

@@ -116,9 +116,9 @@ impl Cluster {
     pub(super) fn balanced_client(&self, address: SocketAddr, slots: Vec<usize>) -> BalancedClient {
         let endpoints = slots.iter().map(|slot| self.worlds[*slot].endpoints().local_client.clone()).collect();
         let net = self.net.clone();
-        let is_connecting = Box::new(move |position: usize| {
+        let handshake_delay = Box::new(move |position: usize| {
             net.server_at(slots[position])
-                .is_some_and(|(member, _)| !member.diverter().handshake_delay(address.ip()).is_zero())
+                .map_or(Duration::ZERO, |(member, _)| member.diverter().handshake_delay(address.ip()))
         });
         // Clients begin their round robin at different endpoints.
         let first_position = match address.ip() {
@@ -126,7 +126,7 @@ impl Cluster {
             IpAddr::V6(_) => 0,
         };
         let position = Mutex::new(first_position);
-        BalancedClient { go_attempts: Some(GO_ATTEMPTS), address, endpoints, is_connecting, position }
+        BalancedClient { go_attempts: Some(GO_ATTEMPTS), address, endpoints, handshake_delay, position }
     }
 
     /// Clears the faults of all machines.

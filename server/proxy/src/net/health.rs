@@ -46,8 +46,8 @@ pub(super) fn probe() -> pb::RangeRequest {
     pb::RangeRequest { key: "\0".into(), keys_only: true, ..Default::default() }
 }
 
-/// Asks a sick member to refuse a probe, but to keep the connection. An earlier release needs the Go client's header for
-/// that, and a deadline, without which it would take the probes for the retries of a client with no other endpoint.
+/// Asks a sick member to refuse a probe, but to keep the connection. An earlier release needs the Go client's header
+/// for that, and a deadline, without which it would take the probes for the retries of a client with no other endpoint.
 pub(super) fn refusable() -> HeaderMap {
     let mut request = tonic::Request::new(());
     request.set_timeout(TIMEOUT);
