@@ -118,10 +118,12 @@ impl Condition {
     fn check_pace(&mut self, now: Duration, diagnosis: &Diagnosis<'_>, probe_age: Duration) -> Pace {
         let vitals = diagnosis.vitals;
         let apply_stall = self.applied.update(now, vitals.applied, vitals.apply != Apply::Running);
-        let makes_progress = apply_stall < self.election || vitals.is_transmitting;
+        // A stall that was expected needs less evidence. Watches are waiting for this verdict.
+        let timeout = if now < self.degraded_until { self.election / 5 } else { self.election };
+        let makes_progress = apply_stall < timeout || vitals.is_transmitting;
         let is_catching_up = vitals.apply != Apply::Idle && makes_progress;
 
-        let probe_timeout = if is_catching_up { CATCH_UP_PROBE_TIMEOUT * self.election } else { self.election };
+        let probe_timeout = if is_catching_up { CATCH_UP_PROBE_TIMEOUT * self.election } else { timeout };
         let is_probe_overdue = probe_timeout <= probe_age;
         let seems_behind = is_probe_overdue && diagnosis.others_serve();
         // The second tick rules out that a peer has merely learned of a new leader first.

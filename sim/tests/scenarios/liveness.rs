@@ -29,6 +29,11 @@ fn commit_index_that_passes_a_narrow_link_does_not_change_the_cause_to_lag() {
     run_scenario(2589, None, TraceOutput::Discard).unwrap();
 }
 
+#[test]
+fn watches_leave_promptly_once_a_hung_wal_has_filled_the_window_of_appends() {
+    run_scenario(144, None, TraceOutput::Discard).unwrap();
+}
+
 #[cfg(mutants)]
 #[test]
 fn each_broken_availability_rule_is_detected() {
