@@ -312,6 +312,8 @@ impl Run {
         let term = self.term();
         self.inject(&(0..self.size).map(|distance| (distance, Fault::Disk(millis))).collect::<Vec<_>>()).await;
         self.load(GRACE + OBSERVED, DEADLINE, true).await?;
+        let sick = self.members().filter(|member| member.diverter().assessment().cause.is_some()).count();
+        require(sick == 0, || format!("{sick} members count as sick, although all are equally slow"))?;
         self.cluster.clear_faults();
         self.load(GRACE, DEADLINE, true).await?;
         require(self.term() == term, || "leadership has moved".to_owned())?;
@@ -327,7 +329,9 @@ impl Run {
     }
 
     async fn with_only_endpoint(&mut self, distance: usize, fault: Fault, p99_max: Duration) -> Result<(), Violation> {
-        self.clients = vec![self.client(0, vec![(self.leader + distance) % self.size])];
+        let address = SocketAddr::from(([10, 9, 0, 0], 1));
+        let client = self.cluster.balanced_client(address, vec![(self.leader + distance) % self.size]);
+        self.clients = vec![Arc::new(BalancedClient { go_attempts: Some(3), ..client })];
         self.inject(&[(distance, fault)]).await;
         // A write that is forwarded into the partition is lost.
         let (is_slow, deadline) = (fault != Fault::Isolated, 4 * GRACE);

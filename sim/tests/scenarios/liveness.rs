@@ -49,10 +49,10 @@ fn each_broken_availability_rule_is_detected() {
         (Io(TimeoutRetryable), "", "applied twice"),
         (Core(SlowLeaderStays), "(0, ", "a sick member leads"),
         (Core(StuckLeaderStays), "(0, CannotSendLargePackets", "a sick member leads"),
-        (Core(SlowWithoutComparison), "AllDisksSlow", "sent away"),
+        (Core(SlowWithoutComparison), "AllDisksSlow", "equally slow"),
         (Core(DivertedWithoutQuorum), "QuorumDown", "sent away"),
         (Core(IsolatedMemberKeepsClients), ", Isolated", "the cause of"),
-        (Core(SingleEndpointRefused), "OnlyEndpoint", "no attempt is left"),
+        (Core(SingleEndpointRefused), "OnlyEndpointIsolated", "no attempt is left"),
         (Core(StaleWatchKept), ", Isolated", "a watch lags"),
         (Core(StuckRenewalKept), ", Isolated", "lease"),
     ] {
