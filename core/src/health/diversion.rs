@@ -77,8 +77,8 @@ pub struct Call {
     pub digest: u64,
     pub timeout: Option<Duration>,
     pub requires_leader: bool,
-    /// Whether the client of a stream has sent its last request.
-    pub is_half_closed: bool,
+    /// Whether anything else shows that the client will open another keep-alive stream.
+    pub reopens_keep_alive: bool,
 }
 
 /// What the attempts of a request share.
@@ -276,9 +276,8 @@ impl Diversion {
 
     /// Whether a keep-alive stream must end, whose renewal is overdue. Renewals need no local disk, so the others stay.
     ///
-    /// A client that opens another stream must do so before its leases expire. Besides the Go client, that is one that
-    /// requires a leader, because etcd ends its stream too, and one that uses a stream per renewal. Any other client
-    /// may never open another, so its stream waits for as long as it would on etcd.
+    /// A client that opens another stream must do so before its leases expire. One that requires a leader is prepared
+    /// to, because etcd ends its stream too. If the client may never open another, the stream waits, as on etcd.
     #[must_use]
     pub fn ends_keep_alive(&self, call: Call) -> bool {
         if mutated!(StuckRenewalKept) {
@@ -286,7 +285,7 @@ impl Diversion {
         }
         let opens_another = match call.retries {
             Retries::Refusals => true,
-            Retries::Unknown => call.requires_leader || call.is_half_closed,
+            Retries::Unknown => call.requires_leader || call.reopens_keep_alive,
             Retries::Nowhere | Retries::Probe => false,
         };
         self.service == Service::Stalled && opens_another
@@ -318,7 +317,10 @@ mod tests {
         let mut diversion = Diversion::new(ms(7_000), ms(1_000));
         diversion.set_service(ms(0), service);
         let client = SocketAddr::from(([10, 0, 0, 1], 1));
-        (diversion, Call { client, retries, digest: 0, timeout: None, requires_leader: false, is_half_closed: false })
+        (
+            diversion,
+            Call { client, retries, digest: 0, timeout: None, requires_leader: false, reopens_keep_alive: false },
+        )
     }
 
     fn is_diverted(diversion: &mut Diversion, now: u64, call: Call) -> bool {
@@ -402,7 +404,7 @@ mod tests {
         let (diversion, plain) = start(Service::Stalled, Retries::Unknown);
         assert!(diversion.ends_keep_alive(Call { retries: Retries::Refusals, ..plain }));
         assert!(diversion.ends_keep_alive(Call { requires_leader: true, ..plain }));
-        assert!(diversion.ends_keep_alive(Call { is_half_closed: true, ..plain }));
+        assert!(diversion.ends_keep_alive(Call { reopens_keep_alive: true, ..plain }));
         assert!(!diversion.ends_keep_alive(plain));
         assert!(!diversion.ends_keep_alive(Call { retries: Retries::Nowhere, requires_leader: true, ..plain }));
     }

@@ -90,6 +90,10 @@ pub(crate) fn retries<T>(request: &Request<T>) -> Retries {
     }
 }
 
+fn is_node(user_agent: &[u8]) -> bool {
+    user_agent.split(|byte| *byte == b' ').any(|product| product.starts_with(b"grpc-node"))
+}
+
 fn describe<T>(request: &Request<T>, message: &[u8]) -> Call {
     let headers = request.metadata().as_ref();
     Call {
@@ -98,7 +102,8 @@ fn describe<T>(request: &Request<T>, message: &[u8]) -> Call {
         digest: BuildHasherDefault::<DefaultHasher>::new().hash_one((type_name::<T>(), message)),
         timeout: timeout::of(headers),
         requires_leader: header::requires_leader(headers),
-        is_half_closed: false,
+        // The library etcd3 for Node reopens its stream after any error.
+        reopens_keep_alive: header::find(headers, "user-agent").is_some_and(|agent| is_node(agent.as_ref())),
     }
 }
 
@@ -245,11 +250,28 @@ impl Diverter {
         let deadline = Instant::now() + timeout;
         loop {
             self.ticked.notified().await;
-            let call = Call { is_half_closed: stream.is_half_closed.load(Ordering::Relaxed), ..stream.call };
+            let mut call = stream.call;
+            // A client that has closed its side needs a new stream for its next renewal anyway.
+            call.reopens_keep_alive |= stream.is_half_closed.load(Ordering::Relaxed);
             if deadline <= Instant::now() && self.policy().ends_keep_alive(call) {
                 self.disconnect_keep_alive(stream);
                 return self.refusal();
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_client_is_known_to_reopen_its_keep_alive_stream() {
+        for (agent, reopens) in [("grpc-node-js/1.14.0", true), ("app/2 grpc-node-js/1.9", true), ("tonic/0.14", false)]
+        {
+            let mut request = Request::new(());
+            request.metadata_mut().insert("user-agent", agent.parse().unwrap());
+            assert_eq!(describe(&request, &[]).reopens_keep_alive, reopens, "{agent}");
         }
     }
 }
