@@ -59,6 +59,7 @@ impl Raft {
         leader.uncommitted_bytes = leader.uncommitted_bytes.saturating_sub(bytes);
         self.raise_commit(quorum_index);
         self.start_read_round(effects);
+        self.send_commit_to_slow_followers(effects);
         if mutated!(self.config, CommitNotBroadcast) {
             return true;
         }

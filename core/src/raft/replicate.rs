@@ -162,6 +162,22 @@ impl Raft {
         }
     }
 
+    /// Sends newly committed entries to each follower that has responded to a heartbeat, but not yet to this leader's
+    /// first probe. The writes of its clients would otherwise wait for the next heartbeat.
+    pub(super) fn send_commit_to_slow_followers(&mut self, effects: &mut Effects) {
+        if !self.applies_before_sync {
+            return;
+        }
+        let Some((leader, view)) = self.leader_with_view() else { return };
+        for (&to, progress) in &mut leader.members {
+            let is_probe_unanswered = progress.flow == ProgressState::Probe(ProbeState::Waiting);
+            let was_sent_entries_since = progress.next <= progress.told;
+            if is_probe_unanswered && was_sent_entries_since && progress.heard {
+                send_committed_since_probe(to, progress, &view, effects);
+            }
+        }
+    }
+
     /// Whether this member is a leader with at least one follower.
     pub(super) fn has_followers(&self) -> bool {
         matches!(&self.role, Role::Leader(leader) if !leader.members.is_empty())
@@ -223,7 +239,7 @@ impl Raft {
 
 /// Sends the entries that have committed since the last append, while this leader's first probe is unanswered. With
 /// them, a follower serves its clients although its slow disk delays that answer.
-fn send_committed_since_probe(to: MemberId, progress: &Progress, view: &LeaderView<'_>, effects: &mut Effects) {
+fn send_committed_since_probe(to: MemberId, progress: &mut Progress, view: &LeaderView<'_>, effects: &mut Effects) {
     let (probed, &LeaderView { term, commit, log, limits }) = (Index(progress.next.0 - 1), view);
     let mut sent = progress.told.max(probed);
     let is_due = progress.matched == Index::ZERO
@@ -236,6 +252,7 @@ fn send_committed_since_probe(to: MemberId, progress: &Progress, view: &LeaderVi
         let entries = log.slice(sent, commit, usize::MAX, limits.append_bytes_max);
         sent = sent.plus(entries.len() as u64);
         effects.push(Effect::Send { to, message: Message::Append { term, previous, entries, commit } });
+        progress.told = progress.told.max(sent);
     }
 }
 

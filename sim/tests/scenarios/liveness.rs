@@ -34,6 +34,11 @@ fn watches_leave_promptly_once_a_hung_wal_has_filled_the_window_of_appends() {
     run_scenario(144, None, TraceOutput::Discard).unwrap();
 }
 
+#[test]
+fn writes_through_a_former_leader_with_a_hung_disk_do_not_wait_for_a_heartbeat() {
+    run_scenario(298, None, TraceOutput::Discard).unwrap();
+}
+
 #[cfg(mutants)]
 #[test]
 fn each_broken_availability_rule_is_detected() {
