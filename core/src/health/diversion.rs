@@ -48,10 +48,10 @@ const DEADLINE_JITTER: Duration = Duration::from_millis(200);
 const DIVERTED_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// A pin expires, because the client may be behind a load balancer that has picked this member again.
 const PINNED_FOR: Duration = Duration::from_secs(10);
-/// A stalled member keeps a new watch for this long, so that it can send past events.
-const WATCH_AGE_MIN: Duration = Duration::from_millis(500);
-/// How long a stalled member keeps a watch whose client may never reopen it. Most partitions heal sooner.
-const PLAIN_WATCH_STALL_MAX: Duration = Duration::from_mins(2);
+/// The Go client retries a refused watch at least every 100 ms. After a longer gap, another watch has arrived.
+const WATCH_RETRY_GAP_MAX: Duration = Duration::from_millis(250);
+/// How long a stalled member keeps a watch whose client may have nowhere else to go. Most partitions heal sooner.
+const WATCH_STALL_MAX: Duration = Duration::from_mins(2);
 /// The election timeouts for which a watch survives without a leader, as in etcd. One that has to reopen gets as many.
 pub const LEADERLESS_GRACE: u32 = 3;
 /// Per table, about 1 MiB.
@@ -119,6 +119,8 @@ pub struct Diversion {
     service: Service,
     since: Duration,
     refused: BTreeMap<CallKey, Refusal>,
+    /// By connection, because watches look alike.
+    refused_watches: BTreeMap<SocketAddr, Refusal>,
     pinned_until: BTreeMap<SocketAddr, Duration>,
     paused_until: BTreeMap<IpAddr, Duration>,
     /// Whether the member has sent clients away since its last successful login.
@@ -139,9 +141,11 @@ impl Diversion {
         let is_active = service != Service::Normal;
         self.expects_logins |= is_active;
         self.refused.retain(|_, refusal| now < refusal.forgotten_at);
+        self.refused_watches.retain(|_, refusal| now < refusal.forgotten_at);
         self.pinned_until.retain(|_, until| now < *until);
         self.paused_until.retain(|_, until| is_active && now < *until);
-        assert!(self.refused.len().max(self.pinned_until.len()).max(self.paused_until.len()) <= TRACKED_MAX);
+        let sizes = [self.refused.len(), self.refused_watches.len(), self.pinned_until.len(), self.paused_until.len()];
+        assert!(sizes.iter().all(|size| *size <= TRACKED_MAX));
     }
 
     /// Whether a request would have timed out during the stall.
@@ -223,22 +227,47 @@ impl Diversion {
         }
     }
 
-    /// Whether to accept a new watch or keep-alive stream. The Go client reopens those without a limit, so they are
-    /// only refused. Streams look alike, so one that seems to return pins nothing.
-    pub fn admits_stream(&mut self, now: Duration, call: Call) -> bool {
-        if self.service == Service::Normal || call.retries != Retries::Refusals || self.refused.len() == TRACKED_MAX {
+    /// Whether to accept a new watch stream. The Go client reopens one without a limit, so it is refused until it has
+    /// kept coming back on the same connection.
+    pub fn admits_watch(&mut self, now: Duration, call: Call) -> bool {
+        if let Some(is_admitted) = self.screen_stream(now, call) {
+            return is_admitted;
+        }
+        if self.refused_watches.len() == TRACKED_MAX {
             return true;
         }
-        // The stream would get the error "no leader", which it would have been spared if it had not been ended.
-        let is_stall_recent = self.service == Service::Stalled && now < self.since + LEADERLESS_GRACE * self.election;
-        if call.requires_leader && is_stall_recent {
-            return false;
+        let latest = Refusal { first_at: now, forgotten_at: now + WATCH_RETRY_GAP_MAX };
+        let refusal = self.refused_watches.entry(call.client).or_insert(latest);
+        if refusal.forgotten_at <= now {
+            refusal.first_at = now;
         }
-        if self.is_pinned(call.client) || self.has_returned(now, call) {
+        refusal.forgotten_at = latest.forgotten_at;
+        refusal.first_at + RETURN_AGE_MIN <= now
+    }
+
+    /// Whether to accept a new keep-alive stream. Those look alike, so one that seems to return pins nothing.
+    pub fn admits_keep_alive(&mut self, now: Duration, call: Call) -> bool {
+        if let Some(is_admitted) = self.screen_stream(now, call) {
+            return is_admitted;
+        }
+        if self.refused.len() == TRACKED_MAX || self.has_returned(now, call) {
             return true;
         }
         self.remember(now, call);
         false
+    }
+
+    /// Whether a stream is admitted, if that does not depend on earlier refusals.
+    fn screen_stream(&self, now: Duration, call: Call) -> Option<bool> {
+        if self.service == Service::Normal || call.retries != Retries::Refusals {
+            return Some(true);
+        }
+        // The stream would get the error "no leader", which it would have been spared if it had not been ended.
+        let is_stall_recent = self.service == Service::Stalled && now < self.since + LEADERLESS_GRACE * self.election;
+        if call.requires_leader && is_stall_recent {
+            return Some(false);
+        }
+        self.is_pinned(call.client).then_some(true)
     }
 
     /// Whether a login without a quorum gets the retryable refusal. The Go client logs in before it reopens a watch,
@@ -262,14 +291,15 @@ impl Diversion {
         if mutated!(StaleWatchKept) {
             return false;
         }
-        if self.service != Service::Stalled || now < opened + WATCH_AGE_MIN {
+        if self.service != Service::Stalled {
             return false;
         }
         match call.retries {
-            Retries::Refusals => !self.is_pinned(call.client),
+            Retries::Refusals if opened < self.since => !self.is_pinned(call.client),
             // A client that requires a leader expects its stream to end.
             Retries::Unknown if call.requires_leader => self.is_long_outage(now),
-            Retries::Unknown => self.since + PLAIN_WATCH_STALL_MAX <= now,
+            // A watch that has started here during the stall is at a stale revision, which may be compacted elsewhere.
+            Retries::Refusals | Retries::Unknown => self.since.max(opened) + WATCH_STALL_MAX <= now,
             Retries::Nowhere | Retries::Probe => false,
         }
     }
@@ -386,8 +416,26 @@ mod tests {
         for (requires_leader, admitted_at) in [(false, 400), (true, 3_400)] {
             let (mut diversion, call) = start(Service::Stalled, Retries::Refusals);
             let call = Call { requires_leader, ..call };
-            assert_eq!((0..9_000).step_by(25).find(|now| diversion.admits_stream(ms(*now), call)), Some(admitted_at));
+            assert_eq!((0..9_000).step_by(25).find(|now| diversion.admits_watch(ms(*now), call)), Some(admitted_at));
         }
+    }
+
+    #[test]
+    fn watches_of_other_connections_or_after_a_gap_do_not_pass_for_retries() {
+        let (mut diversion, call) = start(Service::Stalled, Retries::Refusals);
+        for port in 1..20 {
+            let client = SocketAddr::new(call.client.ip(), 100 + port);
+            assert!(!diversion.admits_watch(ms(100 * u64::from(port)), Call { client, ..call }));
+        }
+        assert!((2_000..9_000).step_by(500).all(|now| !diversion.admits_watch(ms(now), call)));
+    }
+
+    #[test]
+    fn watch_that_was_admitted_during_a_stall_is_not_sent_away_at_its_stale_revision() {
+        let (mut diversion, call) = start(Service::Normal, Retries::Refusals);
+        diversion.set_service(ms(1_000), Service::Stalled);
+        assert!(diversion.ends_watch(ms(1_000), ms(0), call));
+        assert_eq!([121_999, 122_000].map(|now| diversion.ends_watch(ms(now), ms(2_000), call)), [false, true]);
     }
 
     #[test]

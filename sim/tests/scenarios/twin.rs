@@ -100,8 +100,8 @@ fn quiet_watch_survives_a_hiccup() {
 #[test]
 fn quiet_watch_resumes_after_a_stalled_member_has_ended_it() {
     let watcher = client(GO, Some(1), Work::QuietWatch);
-    let partition = spell(3_000, 3_000, Fault::Isolated { member: 1 });
-    assert_no_harm(&Situation { compaction_millis: Some(500), ..three_members(8_000, &[partition], &[watcher]) });
+    let partition = spell(10_300, 4_000, Fault::Isolated { member: 1 });
+    assert_no_harm(&Situation { compaction_millis: Some(5_000), ..three_members(14_500, &[partition], &[watcher]) });
 }
 
 #[test]

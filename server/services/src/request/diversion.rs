@@ -217,13 +217,21 @@ impl Diverter {
     }
 
     pub(crate) fn admit_watch(&self, stream: &StreamCall) -> Result<(), Status> {
-        let is_admitted = !self.is_active() || self.policy().admits_stream(self.epoch.elapsed(), stream.call);
-        if is_admitted { Ok(()) } else { Err(self.refusal()) }
+        if !self.is_active() || self.policy().admits_watch(self.epoch.elapsed(), stream.call) {
+            return Ok(());
+        }
+        // The client's only endpoint may be a load balancer.
+        stream.reconnect.iter().for_each(Reconnect::close_unless_new);
+        Err(self.refusal())
     }
 
     /// For a member without a leader, which can renew nothing.
     pub(crate) fn admit_keep_alive(&self, stream: &StreamCall) -> Result<(), Status> {
-        self.admit_watch(stream).inspect_err(|_| self.disconnect_keep_alive(stream))
+        if !self.is_active() || self.policy().admits_keep_alive(self.epoch.elapsed(), stream.call) {
+            return Ok(());
+        }
+        self.disconnect_keep_alive(stream);
+        Err(self.refusal())
     }
 
     fn disconnect_keep_alive(&self, stream: &StreamCall) {
