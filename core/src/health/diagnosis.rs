@@ -11,6 +11,8 @@ use crate::mutants::mutated;
 
 /// How many times faster a peer must be.
 const RATIO: u32 = 4;
+/// An election takes four syncs in a row. On slow disks, that pause is worth it only after a hang of this many.
+const HANG_IN_SUCCESSOR_SYNCS: u32 = 16;
 
 /// The latencies of a member that are high enough to matter. They prove nothing without a comparison.
 #[derive(Clone, Copy, Debug)]
@@ -18,6 +20,8 @@ pub(super) struct Symptoms {
     wal: Option<Duration>,
     store: Option<Duration>,
     pub(super) hangs: bool,
+    /// The slowest WAL sync that a successor may have.
+    successor_sync_max: Duration,
 }
 
 impl Symptoms {
@@ -27,7 +31,9 @@ impl Symptoms {
             let measured = if hangs(latency) { latency.running } else { latency.sustained };
             (threshold <= measured).then_some(measured)
         };
+        let longest_running = vitals.wal.running.max(vitals.store.running);
         Self {
+            successor_sync_max: (election / 10).max(longest_running / HANG_IN_SUCCESSOR_SYNCS),
             wal: above(vitals.wal, election / 10),
             store: above(vitals.store, election),
             hangs: hangs(vitals.wal) || hangs(vitals.store),
@@ -94,7 +100,10 @@ impl Diagnosis<'_> {
     /// The most up-to-date of the faster voters that are not sick themselves.
     pub(super) fn transferee(&self) -> Option<MemberId> {
         let is_fit = |peer: &Response| match peer {
-            Response::Report(report) => report.can_read && report.cause.is_none(),
+            Response::Report(report) => {
+                let is_elected_quickly = report.wal <= self.symptoms.successor_sync_max;
+                report.can_read && report.cause.is_none() && is_elected_quickly
+            }
             _ => true,
         };
         let is_candidate =

@@ -160,6 +160,13 @@ fn leadership_stays_while_the_disks_are_briefly_slow_in_turn() {
 }
 
 #[test]
+fn slow_leader_stays_if_electing_a_successor_would_be_slow_too() {
+    let spells = [spell(3_200, 16_800, slow_disks(438)), spell(3_600, 9_000, slow_disk(0, 2_886))];
+    let lister = client(Library::Plain, Some(1), Work::Lists { per_second: 8 });
+    assert_no_harm(&Situation { members: 5, ..three_members(20_000, &spells, &[lister]) });
+}
+
+#[test]
 fn elections_converge_while_all_syncs_are_slow() {
     for sync_millis in [300, 700, 1_500, 3_000] {
         let spells = [spell(500, 39_500, slow_disks(sync_millis)), spell(2_000, 38_000, Fault::Killed { member: 0 })];
