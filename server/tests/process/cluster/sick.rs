@@ -152,6 +152,23 @@ async fn leader_with_a_hung_wal_or_store_hands_over_and_restarts_with_all_writes
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_that_were_forwarded_to_a_paused_leader_are_applied_once_by_its_successor() {
+    // A longer election timeout also lengthens the request timeout, and the time for which writes are held.
+    let cluster = Cluster::start_with_flags(3, &["--election-timeout=2000"]).await;
+    let (paused, follower) = (cluster.leader().await, &cluster.nodes[cluster.follower().await]);
+    let before = follower.put("a", "0").await;
+    cluster.nodes[paused].signal(Signal::SIGSTOP);
+    let put = async |_| follower.kv().put(pb::PutRequest { key: "a".into(), ..Default::default() }).await;
+    let resume = async {
+        cluster.leader_except(Some(paused)).await;
+        cluster.nodes[paused].signal(Signal::SIGCONT);
+    };
+    let (results, ()) = futures_util::future::join(futures_util::future::join_all((0..10).map(put)), resume).await;
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+    assert_eq!(cluster.wait_for_convergence().await, before + 10);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn login_that_times_out_on_a_stalled_member_is_retryable() {
     let (cluster, sick) = start_with_hung_leader().await;
     let leader = &cluster.nodes[cluster.leader_except(Some(sick)).await];
