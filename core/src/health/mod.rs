@@ -14,8 +14,8 @@
 //! A sick member has a [`Cause`], which is for the operator, and a level of [`Service`], which decides what happens to
 //! its clients. A sick leader may also hand over.
 //!
-//! All durations are multiples of the election timeout, because with it the operator has said how long a delay is
-//! normal.
+//! The thresholds of a verdict are multiples of the election timeout, because with it the operator has said how long a
+//! delay is normal. The times in [`diversion`] are mostly fixed, because they follow the behaviour of clients.
 //!
 //! # Invariants
 //!
