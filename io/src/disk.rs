@@ -150,6 +150,11 @@ pub trait File: Send + Sync + 'static {
     /// Makes the contents durable, including the length needed to read them (`fdatasync`).
     fn sync_data(&self) -> impl Future<Output = io::Result<()>> + Send;
 
+    /// Runs [`Self::sync_data`] on this file and on `other` at the same time. Either may become durable first.
+    fn sync_data_with(&self, other: &Self) -> impl Future<Output = (io::Result<()>, io::Result<()>)> + Send {
+        futures_util::future::join(self.sync_data(), other.sync_data())
+    }
+
     /// Makes the contents and all metadata durable (`fsync`).
     fn sync_all(&self) -> impl Future<Output = io::Result<()>> + Send;
 

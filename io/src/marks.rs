@@ -47,6 +47,7 @@ marks! {
     RepairedFromWal,
     RepairedFromPeer,
     WalRepaired,
+    BallotRecovered,
     ValueRestored,
     RemovedDataSetAside,
     JoinedAutomatically,

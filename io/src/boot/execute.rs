@@ -228,6 +228,7 @@ async fn boot_with<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>>(
     }
     let metadata = recovered.metadata;
     check_membership(&store, metadata.member, boot_config.options.learners_max)?;
+    recovered.hard_state = wal.recover_ballot(recovered.hard_state).await?;
     if boot_config.options.recovery == Recovery::ForceNewCluster && !matches!(plan, Plan::Create(_)) {
         force_new_cluster::force(&mut wal, &mut recovered, base, &store).await?;
     }

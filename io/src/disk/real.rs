@@ -174,6 +174,22 @@ impl File for RealFile {
         if self.skips_fsync { Ok(()) } else { self.file.sync_data() }
     }
 
+    async fn sync_data_with(&self, other: &Self) -> (io::Result<()>, io::Result<()>) {
+        if self.skips_fsync {
+            return (Ok(()), Ok(()));
+        }
+        std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new().name("sync".into()).spawn_scoped(scope, || other.file.sync_data());
+            let own_result = self.file.sync_data();
+            let other_result = match thread {
+                Ok(thread) => thread.join().expect("a sync does not panic"),
+                // The process may have reached its limit of threads.
+                Err(_) => other.file.sync_data(),
+            };
+            (own_result, other_result)
+        })
+    }
+
     async fn sync_all(&self) -> io::Result<()> {
         if self.skips_fsync { Ok(()) } else { self.file.sync_all() }
     }

@@ -377,9 +377,10 @@ impl<D: Disk> Wal<D> {
     async fn sync_now(&mut self) -> Result<(), Fault> {
         self.flush().await?;
         self.failed = true;
+        let has_new_ballot = self.write_new_ballot().await?;
         let started = Instant::now();
         let tail = self.tail();
-        let mut result = tail.file.sync_data().await;
+        let mut result = if has_new_ballot { self.sync_with_watermark().await? } else { tail.file.sync_data().await };
         if mutated!(SyncErrorIgnored) {
             result = Ok(());
         }

@@ -10,6 +10,7 @@ use super::fuzz::{self, ready};
 use super::*;
 use crate::disk::{Access, MemoryDisk};
 
+mod ballot;
 mod headerless;
 mod received;
 mod truncated;

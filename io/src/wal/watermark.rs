@@ -1,19 +1,25 @@
 //! The watermark: a side file that says how much of the WAL was synced, with a second copy of the term and vote.
 //!
-//! Invariant: it is written only after the fsync that it describes has returned. A WAL that ends before it has lost
-//! synced records, however much its tail resembles a torn write. The file itself is synced only when the term or vote
-//! changes, so after a power loss its position may lag. A missing or invalid file proves nothing.
+//! Invariant: a position is written only after the fsync that it describes has returned. A WAL that ends before it has
+//! lost synced records, however much its tail resembles a torn write. The file itself is synced only when the term or
+//! vote changes, so after a power loss its position may lag. A missing or invalid file proves nothing.
+//!
+//! A new term or vote, the *ballot*, counts as durable once both files have it. They are synced at the same time,
+//! because an election would otherwise take twice as long as etcd's. The watermark then still has the old position.
+//! After a power loss, either file can have the later ballot, and the member starts with that one. That is safe,
+//! because the member had decided on the ballot, whether or not it has told a peer.
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use bytes::Buf as _;
 use detcd_core::ids::{Index, MemberId, Term};
-use detcd_core::raft::TermAndVote;
+use detcd_core::raft::{HardState, TermAndVote, Write};
 
-use super::{DecodeError, DecodeErrorKind, Metadata, SegmentName, Wal, WalError};
+use super::{DecodeError, DecodeErrorKind, EMPTY_WRITE, Metadata, SegmentName, Wal, WalError};
 use crate::disk::{Access, Disk, File as _, read_all};
 use crate::fault::Fault;
+use crate::marks::Mark;
 
 /// etcd and earlier releases warn about any other suffix in the WAL directory.
 pub const WATERMARK_FILE: &str = "watermark.tmp";
@@ -108,6 +114,12 @@ impl Watermark {
     }
 }
 
+/// Whether a member can have moved from the ballot `earlier` to `later`.
+fn follows(later: TermAndVote, earlier: TermAndVote) -> bool {
+    let has_voted_since = earlier.vote.is_none() && later.vote.is_some();
+    earlier.term < later.term || earlier.term == later.term && has_voted_since
+}
+
 impl<D: Disk> Wal<D> {
     /// Checks a WAL that has just been replayed.
     pub(super) async fn check_watermark(&self) -> Result<(), WalError> {
@@ -115,9 +127,23 @@ impl<D: Disk> Wal<D> {
         let found = self.current_watermark(synced.inherited);
         synced.check_end(&self.tail().path, found.offset)?;
         // No checksum covers a record's type, so a record can be intact and still be misread.
+        let is_ballot_explained = found.ballot == synced.ballot || follows(synced.ballot, found.ballot);
         let is_misread = (found.seq, found.offset) == (synced.seq, synced.offset)
-            && (found.ballot != synced.ballot || found.last < synced.last);
+            && (!is_ballot_explained || found.last < synced.last);
         if is_misread { Err(synced.error_at(&self.tail().path, found.offset)) } else { Ok(()) }
+    }
+
+    /// Returns the hard state to start with. If the watermark has a later ballot than the WAL, the WAL gets it too.
+    pub async fn recover_ballot(&mut self, replayed: HardState) -> Result<HardState, Fault> {
+        let Some(Watermark { ballot, .. }) = self.read_watermark().await? else { return Ok(replayed) };
+        if !follows(ballot, self.ballot()) {
+            return Ok(replayed);
+        }
+        Mark::BallotRecovered.hit();
+        let recovered = HardState { term: ballot.term, vote: ballot.vote, ..replayed };
+        self.append(&Write { hard_state: Some(recovered), ..EMPTY_WRITE });
+        self.sync_now().await?;
+        Ok(recovered)
     }
 
     /// Keeps the watermark current from now on. The WAL must be synced. `applied` is the store's applied index.
@@ -146,16 +172,37 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
+    /// Called before each fsync. Returns whether it has written a ballot, which [`Self::sync_with_watermark`] must sync.
+    pub(super) async fn write_new_ballot(&mut self) -> Result<bool, Fault> {
+        let ballot = self.ballot();
+        let Some(&(_, previous)) = self.watermark.as_ref().filter(|(_, previous)| previous.ballot != ballot) else {
+            return Ok(false);
+        };
+        self.write_watermark(Watermark { ballot, ..previous }).await?;
+        Ok(self.watermark.is_some())
+    }
+
+    /// Syncs the active segment and the watermark. The inner result is the segment's.
+    pub(super) async fn sync_with_watermark(&self) -> Result<io::Result<()>, Fault> {
+        let (file, _) = self.watermark.as_ref().expect("a ballot has just been written to it");
+        let (segment_result, watermark_result) = self.tail().file.sync_data_with(file).await;
+        watermark_result.map_err(Fault::disk("sync", &self.dir().join(WATERMARK_FILE)))?;
+        Ok(segment_result)
+    }
+
     /// Called after each fsync, before its writes are reported as durable.
     pub(super) async fn advance_watermark(&mut self) -> Result<(), Fault> {
-        let Some((file, previous)) = self.watermark.take() else { return Ok(()) };
+        let Some(&(_, previous)) = self.watermark.as_ref() else { return Ok(()) };
+        assert_eq!(previous.ballot, self.ballot(), "a ballot is synced together with the WAL");
         let watermark = Watermark { identity: previous.identity, ..self.current_watermark(previous.inherited) };
-        let fault = |op, source| Fault::Disk { path: self.dir().join(WATERMARK_FILE), op, source };
-        if let Err(error) = file.write_all_at(&watermark.encode(), 0).await {
-            return self.on_watermark_failed(fault("write", error)).await;
-        }
-        if watermark.ballot != previous.ballot {
-            file.sync_data().await.map_err(|error| fault("sync", error))?;
+        self.write_watermark(watermark).await
+    }
+
+    async fn write_watermark(&mut self, watermark: Watermark) -> Result<(), Fault> {
+        let (file, _) = self.watermark.take().expect("the watermark is started");
+        if let Err(source) = file.write_all_at(&watermark.encode(), 0).await {
+            let fault = Fault::Disk { path: self.dir().join(WATERMARK_FILE), op: "write", source };
+            return self.on_watermark_failed(fault).await;
         }
         self.watermark = Some((file, watermark));
         Ok(())
@@ -174,10 +221,14 @@ impl<D: Disk> Wal<D> {
         Ok(Watermark::read(&self.disk, self.dir()).await?.filter(|watermark| watermark.metadata == self.metadata))
     }
 
+    const fn ballot(&self) -> TermAndVote {
+        TermAndVote { term: self.state.term, vote: self.state.vote }
+    }
+
     fn current_watermark(&self, inherited: Index) -> Watermark {
         Watermark {
             metadata: self.metadata,
-            ballot: TermAndVote { term: self.state.term, vote: self.state.vote },
+            ballot: self.ballot(),
             seq: self.tail().name.seq,
             offset: self.end.offset,
             last: self.last_index,

@@ -103,6 +103,24 @@ fn next_segment_is_durable_before_first_append() {
 }
 
 #[test]
+fn vote_is_written_to_both_files_before_either_is_synced() {
+    let (disk, mut wal) = new_wal();
+    ready(wal.start_watermark(Index::ZERO)).unwrap();
+    disk.take_calls();
+    wal.append(&write(1, 5));
+    ready(wal.sync()).unwrap();
+    let (segment, watermark) = ("m/wal.tmp/0000000000000000-0000000000000000.wal", "m/wal/watermark.tmp");
+    let expected = [
+        ("write", segment),
+        ("write", watermark),
+        ("sync data", segment),
+        ("sync data", watermark),
+        ("write", watermark),
+    ];
+    assert_eq!(disk.take_calls(), expected.map(|(call, file)| format!("{call} {file}")));
+}
+
+#[test]
 fn failed_preallocation_releases_its_space() {
     let (disk, mut wal) = new_wal();
     disk.memory.limit_allocation(Some(0));

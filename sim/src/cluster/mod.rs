@@ -34,6 +34,7 @@
 pub mod backup;
 pub mod corrupt_rows;
 pub mod corrupt_values;
+pub mod cut_votes;
 pub mod departure;
 pub mod first_start;
 pub mod forced_cluster;

@@ -1,5 +1,6 @@
 //! Scripted repairs.
 
+use detcd_sim::cluster::cut_votes;
 use detcd_sim::cluster::lost_wal::{
     damage_each_member, lose_acknowledged_writes, lose_quorum_after_barrier, lose_vote,
 };
@@ -52,6 +53,15 @@ fn random_wal_damage_loses_no_write() {
     let goal = std::env::var("WAL_DAMAGES").map_or(50, |count| count.parse().expect("WAL_DAMAGES is a number"));
     let run = |seed| damage_each_member(seed).unwrap_or_else(|error| panic!("seed {seed}: {error:?}"));
     assert!(goal <= (1..=goal / 4).map(run).sum::<u64>());
+}
+
+#[test]
+fn power_cuts_during_a_vote_lose_no_vote_and_pass_for_no_corruption() {
+    let seeds = std::env::var("CUT_VOTES").map_or(20, |count| count.parse().expect("CUT_VOTES is a number"));
+    let run = |seed| cut_votes::run_scenario(seed).unwrap_or_else(|error| panic!("seed {seed}: {error:?}"));
+    let with_recovered_ballot = (1..=seeds).filter(|seed| run(*seed)).count();
+    println!("in {with_recovered_ballot} of {seeds} runs, a watermark was ahead of its WAL");
+    assert!(0 < with_recovered_ballot);
 }
 
 #[test]
