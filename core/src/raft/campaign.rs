@@ -9,8 +9,8 @@
 //! - A member whose own term or vote is still being synced does not campaign. It could not send a request anyway, and
 //!   it would disrupt the candidate that it has just voted for.
 //! - A candidate that no voter has refused keeps its term, and repeats its requests. The silent voters have just
-//!   granted it a pre-vote, so they are probably syncing. The wait is bounded, because a voter in a later term stays
-//!   silent too.
+//!   granted it a pre-vote, so they are probably syncing. A voter in a later term ignores a vote request, so the
+//!   candidate also sends a pre-vote request for its own term. That voter refuses it, which ends the campaign.
 //! - A refusal means that there is a rival, and only a new term resolves a split vote. Such a candidate waits only if
 //!   its own disk was slow, or if several of its campaigns in a row have failed.
 //!
@@ -107,8 +107,10 @@ fn repeat_requests(raft: &Raft, effects: &mut Effects) {
     assert_eq!(raft.ballot().term, raft.term(), "a request is sent only after the candidate's own vote is durable");
     // Only the first request of a transfer may override a running leader's lease.
     let request = Message::VoteRequest { term: raft.term(), last: raft.last(), cause: Cause::Timeout };
-    let silent_voters = raft.other_voters().filter(|voter| !votes.has_response_from(*voter));
-    effects.extend(silent_voters.map(|to| Effect::Send { to, message: request.clone() }));
+    let term_probe = Message::PreVoteRequest { term: raft.term(), last: raft.last() };
+    for to in raft.other_voters().filter(|voter| !votes.has_response_from(*voter)) {
+        effects.extend([&request, &term_probe].map(|message| Effect::Send { to, message: message.clone() }));
+    }
 }
 
 #[cfg(test)]
@@ -120,14 +122,18 @@ mod tests {
     use crate::raft::{Config, Configuration, HardState, LogPosition, Restored};
 
     fn member() -> Raft {
+        member_in(MemberId(1), Term(0))
+    }
+
+    fn member_in(id: MemberId, term: Term) -> Raft {
         let restored = Restored {
-            hard_state: HardState::default(),
+            hard_state: HardState { term, ..HardState::default() },
             base: LogPosition::ZERO,
             configuration: Configuration { voters: [1, 2, 3].map(MemberId).into(), ..Configuration::default() },
             entries: Vec::new(),
             applied: Index::ZERO,
         };
-        Raft::restore(Config { pre_vote: false, ..Config::new(MemberId(1)) }, restored).unwrap()
+        Raft::restore(Config { pre_vote: false, ..Config::new(id) }, restored).unwrap()
     }
 
     fn time_out(pacer: &mut CampaignPacer, raft: &mut Raft) -> Effects {
@@ -139,6 +145,19 @@ mod tests {
 
     fn sync(raft: &mut Raft) {
         raft.step(Input::Persisted { writes: raft.writing() as u32 }, &mut Effects::new());
+    }
+
+    /// Passes the messages for `recipient` to it, and returns its effects.
+    fn deliver(effects: &Effects, from: MemberId, recipient: &mut Raft) -> Effects {
+        let mut responses = Effects::new();
+        for effect in effects {
+            if let Effect::Send { to, message } = effect
+                && *to == recipient.id()
+            {
+                recipient.receive(from, message.clone(), &mut responses).unwrap();
+            }
+        }
+        responses
     }
 
     /// Lets the current campaign fail. Returns how many timeouts it has outlasted.
@@ -176,9 +195,22 @@ mod tests {
         time_out(&mut pacer, &mut raft);
         sync(&mut raft);
         let effects = time_out(&mut pacer, &mut raft);
-        assert_eq!(effects.iter().filter(|effect| matches!(effect, Effect::Send { .. })).count(), 2);
+        let is_vote_request =
+            |effect: &Effect| matches!(effect, Effect::Send { message: Message::VoteRequest { .. }, .. });
+        assert_eq!(effects.iter().filter(|effect| is_vote_request(effect)).count(), 2);
         raft.receive(MemberId(3), Message::VoteGranted { term: Term(1) }, &mut Effects::new()).unwrap();
         assert!(raft.is_leader());
+    }
+
+    #[test]
+    fn candidate_learns_the_later_term_of_a_silent_voter_at_its_first_timeout() {
+        let (mut pacer, mut raft) = (CampaignPacer::default(), member());
+        let mut voter = member_in(MemberId(2), Term(5));
+        time_out(&mut pacer, &mut raft);
+        sync(&mut raft);
+        let responses = deliver(&time_out(&mut pacer, &mut raft), raft.id(), &mut voter);
+        deliver(&responses, voter.id(), &mut raft);
+        assert_eq!(raft.term(), Term(5));
     }
 
     #[test]
