@@ -50,7 +50,10 @@ impl<B: Backend> Driver<B> {
                     }
                 }
                 Effect::Refused { ticket, why } => self.pending.reject(ticket, to_propose_error(why)),
-                Effect::LeaderChanged { term, leader } => self.on_leader_changed(term, leader),
+                Effect::LeaderChanged { term, leader } => {
+                    self.timers.on_leader_changed(leader);
+                    self.log_leader_change(term, leader);
+                }
                 Effect::Ignored { from, why } => {
                     tracing::debug!(from = from.map(|id| id.to_string()), ?why, "ignored");
                 }

@@ -10,12 +10,10 @@ use crate::store::backend::Backend;
 
 impl<B: Backend> Driver<B> {
     /// Uses etcd's log messages, because scripts wait for them.
-    pub(super) fn on_leader_changed(&mut self, term: Term, leader: Option<MemberId>) {
-        self.timers.reset_heartbeats();
+    pub(super) fn log_leader_change(&mut self, term: Term, leader: Option<MemberId>) {
         let id = self.raft.id();
         let previous = std::mem::replace(&mut self.transitions.leader, leader);
         if let Some(leader) = leader {
-            self.timers.campaigns.on_leader_known();
             add(&self.handle.counters().leader_changes, 1);
             if leader == id {
                 tracing::info!("{id} became leader at term {term}");

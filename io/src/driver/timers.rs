@@ -80,9 +80,12 @@ impl Timers {
         (now - previous).checked_sub(interval + self.tick).filter(|late| !late.is_zero())
     }
 
-    /// Clears the heartbeat history after a leader change, so that the first heartbeats do not count as late.
-    pub(super) fn reset_heartbeats(&mut self) {
+    /// Clears the heartbeat history, so that the first heartbeats do not count as late. A leader also ends the backoff.
+    pub(super) fn on_leader_changed(&mut self, leader: Option<MemberId>) {
         self.heartbeats.clear();
+        if leader.is_some() {
+            self.campaigns.on_leader_known();
+        }
     }
 
     /// The earliest deadline.
@@ -121,7 +124,7 @@ mod tests {
         let mut timers = Timers::new(tick, 10 * tick, Entropy::seeded(1));
         let mut at = |to, millis| timers.late_by(MemberId(to), start + Duration::from_millis(millis));
         assert_eq!([at(1, 0), at(2, 50), at(1, 200), at(2, 251)], [None, None, None, Some(Duration::from_millis(1))]);
-        timers.reset_heartbeats();
+        timers.on_leader_changed(None);
         assert_eq!(timers.late_by(MemberId(1), start + Duration::from_secs(9)), None, "after a leader change");
     }
 
