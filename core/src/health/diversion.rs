@@ -30,6 +30,7 @@ use core::net::{IpAddr, SocketAddr};
 use core::time::Duration;
 
 use super::Service;
+use super::history::{History, Revisions};
 use crate::mutants::mutated;
 
 /// Longer than the Go client waits before it reopens its keep-alive stream.
@@ -117,7 +118,11 @@ pub struct Diversion {
     request_timeout: Duration,
     election: Duration,
     service: Service,
+    /// When the service last changed.
     since: Duration,
+    /// When the service was last normal. A watch that is younger may have started at a stale revision.
+    normal_until: Duration,
+    history: History,
     refused: BTreeMap<CallKey, Refusal>,
     /// By connection, because watches look alike.
     refused_watches: BTreeMap<SocketAddr, Refusal>,
@@ -130,11 +135,19 @@ pub struct Diversion {
 impl Diversion {
     #[must_use]
     pub fn new(request_timeout: Duration, election: Duration) -> Self {
-        Self { request_timeout, election, ..Self::default() }
+        Self { request_timeout, election, history: History::new(election), ..Self::default() }
+    }
+
+    /// Called at every tick of the monitor.
+    pub fn observe_revisions(&mut self, now: Duration, revisions: Revisions) {
+        self.history.observe(now, revisions);
     }
 
     /// Called at every tick of the monitor.
     pub fn set_service(&mut self, now: Duration, service: Service) {
+        if self.service == Service::Normal {
+            self.normal_until = now;
+        }
         if core::mem::replace(&mut self.service, service) != service {
             self.since = now;
         }
@@ -294,11 +307,11 @@ impl Diversion {
         if self.service != Service::Stalled {
             return false;
         }
+        let can_resume_elsewhere = opened < self.normal_until && !self.history.is_short();
         match call.retries {
-            Retries::Refusals if opened < self.since => !self.is_pinned(call.client),
+            Retries::Refusals if can_resume_elsewhere => !self.is_pinned(call.client),
             // A client that requires a leader expects its stream to end.
             Retries::Unknown if call.requires_leader => self.is_long_outage(now),
-            // A watch that has started here during the stall is at a stale revision, which may be compacted elsewhere.
             Retries::Refusals | Retries::Unknown => self.since.max(opened) + WATCH_STALL_MAX <= now,
             Retries::Nowhere | Retries::Probe => false,
         }
@@ -436,6 +449,15 @@ mod tests {
         diversion.set_service(ms(1_000), Service::Stalled);
         assert!(diversion.ends_watch(ms(1_000), ms(0), call));
         assert_eq!([121_999, 122_000].map(|now| diversion.ends_watch(ms(now), ms(2_000), call)), [false, true]);
+    }
+
+    #[test]
+    fn watch_that_was_admitted_during_a_stall_stays_if_the_member_briefly_catches_up() {
+        let (mut diversion, call) = start(Service::Normal, Retries::Refusals);
+        for (now, service) in [(1_000, Service::Stalled), (3_000, Service::Degraded), (4_000, Service::Stalled)] {
+            diversion.set_service(ms(now), service);
+        }
+        assert_eq!([0, 2_000].map(|opened| diversion.ends_watch(ms(4_000), ms(opened), call)), [true, false]);
     }
 
     #[test]

@@ -32,11 +32,13 @@
 //! - `handover`: when a leader gives up leadership
 //! - `link`: when a link counts as repaired
 //! - [`diversion`]: which requests are sent to another endpoint
+//! - [`history`]: whether a watch could resume there
 
 mod condition;
 mod diagnosis;
 pub mod diversion;
 mod handover;
+pub mod history;
 pub mod latency;
 mod link;
 pub mod monitor;

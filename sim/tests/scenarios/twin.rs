@@ -105,6 +105,13 @@ fn quiet_watch_resumes_after_a_stalled_member_has_ended_it() {
 }
 
 #[test]
+fn watch_stays_at_a_stalled_member_if_compactions_keep_little_history() {
+    let watchers = [client(GO, None, Work::QuietWatch); 4];
+    let partition = spell(2_000, 5_000, Fault::Isolated { member: 1 });
+    assert_no_harm(&Situation { compaction_millis: Some(300), ..three_members(9_000, &[partition], &watchers) });
+}
+
+#[test]
 fn plain_watch_continues_after_a_partition_of_a_minute() {
     let watcher = client(Library::Plain, Some(1), Work::QuietWatch);
     assert_no_harm(&three_members(63_000, &[spell(1_000, 60_000, Fault::Isolated { member: 1 })], &[watcher]));

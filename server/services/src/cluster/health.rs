@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use detcd_core::health::history::Revisions;
 use detcd_core::health::monitor::{Handover, Monitor};
 use detcd_core::health::{Apply, Assessment, Report, Response, Service, Vitals};
 use detcd_core::ids::MemberId;
@@ -50,7 +51,8 @@ async fn monitor<B: Backend>(member: &ServerContext<B>) {
         let plan = monitor.tick(epoch.elapsed(), &vitals);
         driver.state().avoids_leadership.store(plan.avoids_leadership, Ordering::Relaxed);
         log_changes(member, &member.diverter().assessment(), &plan.assessment);
-        member.diverter().publish(plan.assessment);
+        let revisions = Revisions { current: member.store().current(), compacted: member.store().compacted() };
+        member.diverter().publish(plan.assessment, revisions);
         plan.handover.into_iter().for_each(|handover| give_up_leadership(member, handover));
         probes.extend(plan.probes.then(|| probe(member)));
         polls.extend(plan.polls.into_iter().map(|id| poll(member, id, 0)));

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use detcd_common::status::{HEALTH_PROBE_KEY, Refused, SINGLE_ENDPOINT_KEY};
 use detcd_core::health::diversion::{Call, DIVERSION_DELAY, Diversion, Retries, Verdict};
+use detcd_core::health::history::Revisions;
 use detcd_core::health::{Assessment, Service};
 use detcd_core::policy::{Policies, Policy};
 use detcd_io::clock::Instant;
@@ -133,8 +134,9 @@ impl Diverter {
         if self.is_enabled { assessment.service } else { Service::Normal }
     }
 
-    pub(crate) fn publish(&self, assessment: Assessment) {
+    pub(crate) fn publish(&self, assessment: Assessment, revisions: Revisions) {
         let service = self.service_for(&assessment);
+        self.policy().observe_revisions(self.epoch.elapsed(), revisions);
         self.policy().set_service(self.epoch.elapsed(), service);
         self.is_active.store(service != Service::Normal, Ordering::Relaxed);
         *self.assessment.lock().unwrap_or_else(PoisonError::into_inner) = assessment;

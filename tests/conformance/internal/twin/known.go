@@ -19,16 +19,11 @@ const (
 	importTimesOut    = "import-times-out-on-slowed-disks"
 	maintenanceIsSlow = "maintenance-is-slow"
 	stopsAtOnce       = "stopping-member-does-not-linger"
-	watchCompacted    = "moved-watch-is-compacted"
 )
 
 // The first entry that matches names a finding.
 var knownFailures = []knownFailure{
 	{refused, func(f Finding) bool { return f.failsWith("too many requests", "--memory-budget") }},
-	{watchCompacted, func(f Finding) bool {
-		hasOtherEndpoints := f.Client().Library == Go && f.Client().Route != OneMember
-		return hasOtherEndpoints && len(f.Situation.Spells) > 0 && f.failsWith("has been compacted")
-	}},
 	{stopsAtOnce, Finding.followsFromAStop},
 	{importTimesOut, func(f Finding) bool {
 		return f.Situation.hasFsyncOf(50*ms) && f.Client().Work.Kind == Import && (f.Harm == SlowerJob || f.timesOut())

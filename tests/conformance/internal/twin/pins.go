@@ -97,7 +97,7 @@ var pins = []pin{
 		Spells:  []Spell{{Start: 2 * second, Length: 3 * second, Fault: SlowDisk, Fsync: 150 * ms}},
 		Clients: []Client{writer, {Library: Go, Route: OneMember, Work: Work{Kind: QuietWatch, Count: 1}}, {Library: Go, Route: OneMember, Work: Work{Kind: LockWait, Count: 1}}},
 	}},
-	{"sick/partition-under-a-moving-watch", watchCompacted, Situation{
+	{"sick/partition-under-a-moving-watch", "", Situation{
 		Cluster: three, Load: 9 * second, Compaction: 300 * ms,
 		Spells:  []Spell{{Start: second, Length: 6 * second, Fault: Isolated, Member: 1}},
 		Clients: []Client{writer, {Library: Go, Route: OneMemberThenAll, Member: 1, Work: Work{Kind: QuietWatch, Count: 1}}},
