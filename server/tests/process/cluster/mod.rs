@@ -20,6 +20,7 @@ mod reclaim;
 mod removal;
 #[cfg(target_os = "linux")]
 mod sick;
+mod sick_watches;
 mod slow_requests;
 mod snapshot;
 mod tenants;
