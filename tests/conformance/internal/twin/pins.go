@@ -1,6 +1,7 @@
 package twin
 
 import (
+	"fmt"
 	"regexp"
 	"time"
 )
@@ -36,7 +37,7 @@ func job(cluster Cluster, work Work) Situation {
 	return Situation{Cluster: cluster, Load: 3 * second, Clients: []Client{{Library: Go, Work: work}}}
 }
 
-var pins = []pin{
+var pins = append([]pin{
 	{"healthy", "", Situation{
 		Cluster: Cluster{Members: 3, Limits: Limits{MemoryMiB: 512}, TLS: true, Auth: true}, Load: 3 * second, Compaction: second,
 		Clients: []Client{
@@ -167,6 +168,21 @@ var pins = []pin{
 			{Library: Go, Route: OneMember, Work: Work{Kind: Puts, Count: 20, Bytes: 400}},
 		},
 	}},
+}, fsyncSweep()...)
+
+// fsyncSweep repeats the situations in which an election meets slow disks, for fsyncs from 0.1 to 3 s.
+func fsyncSweep() (sweep []pin) {
+	for _, fsync := range []time.Duration{100 * ms, 300 * ms, second, 3 * second} {
+		load := 8*second + 6*fsync
+		add := func(name string, spells ...Spell) {
+			situation := Situation{Cluster: three, Load: load, Clients: []Client{writer}, Spells: spells}
+			sweep = append(sweep, pin{fmt.Sprintf("fsync/%s/%v", name, fsync), "", situation})
+		}
+		add("leader-restarts", Spell{Length: load, Fault: SlowDisks, Fsync: fsync}, Spell{Start: 2 * second, Length: second, Fault: Stopped})
+		add("leader-dies", Spell{Length: load, Fault: SlowDisk, Member: 1, Fsync: fsync}, Spell{Start: second, Length: load - second, Fault: Killed})
+		add("follower-is-silent", Spell{Length: load, Fault: Isolated, Member: 2}, Spell{Start: second, Length: load - second, Fault: SlowDisk, Fsync: fsync})
+	}
+	return sweep
 }
 
 var jetcdHolder = Client{Library: Jetcd, Work: Work{Kind: RenewedLeases, Count: 1, TTL: 10 * second}}
