@@ -169,8 +169,8 @@ pub enum Mutant {
     EmptyBackupObjectTrusted,
     /// A leader uploads beside another claim of its term.
     RivalClaimIgnored,
-    /// A leader with a slow WAL or store keeps leading.
-    SlowLeaderStays,
+    /// A leader with a hung WAL or store keeps leading.
+    HungLeaderStays,
     /// A leader whose appends are lost keeps leading.
     StuckLeaderStays,
     /// A fixed threshold decides which disk is slow.

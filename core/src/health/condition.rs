@@ -11,6 +11,7 @@
 use core::time::Duration;
 
 use super::diagnosis::Diagnosis;
+use super::monitor::TICKS_PER_ELECTION;
 use super::streak::{Stall, Streak};
 use super::{Apply, Cause, Service, Vitals};
 use crate::ids::Index;
@@ -21,8 +22,9 @@ const UNSYNCED_ENTRIES_MAX: u64 = 256;
 pub(super) const HOLD: u32 = 5;
 /// Election timeouts that a probe may take while the member works off a backlog, as it does under full load.
 const CATCH_UP_PROBE_TIMEOUT: u32 = 3;
-/// Election timeouts after which a sync counts as hung. A shorter hiccup must not take a pod out of its Service.
-const HUNG_AFTER: u32 = 3;
+/// Election timeouts after which a sync counts as hung. A shorter hiccup must not take a pod out of its Service, or
+/// move leadership.
+pub(super) const HUNG_AFTER: u32 = 3;
 
 /// How a member keeps up with its peers.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -62,8 +64,7 @@ impl Condition {
 
     /// Like every verdict, this needs faster peers. If all disks hang, no member is any better than another.
     pub(super) fn has_hung_disk(&self, now: Duration, vitals: &Vitals) -> bool {
-        let longest_running = vitals.wal.running.max(vitals.store.running);
-        self.is_slow(now) && HUNG_AFTER * self.election <= longest_running
+        self.is_slow(now) && HUNG_AFTER * self.election <= vitals.longest_running()
     }
 
     /// `probe_age` is how long the member's probe has been waiting, or zero if none is.
@@ -108,7 +109,7 @@ impl Condition {
         }
         // A member that is merely slow keeps its clients, because it serves them without waiting for its disk.
         let has_backlog = vitals.persisted.plus(UNSYNCED_ENTRIES_MAX) < vitals.last;
-        let is_about_to_stall = has_backlog && HUNG_AFTER * self.election / 2 <= vitals.wal.running;
+        let is_about_to_stall = has_backlog && symptoms.is_wal_stuck;
         if is_about_to_stall && diagnosis.is_dispensable() {
             self.degraded_until = now + HOLD * self.election;
         }
@@ -119,7 +120,8 @@ impl Condition {
         let vitals = diagnosis.vitals;
         let apply_stall = self.applied.update(now, vitals.applied, vitals.apply != Apply::Running);
         // A stall that was expected needs less evidence. Watches are waiting for this verdict.
-        let timeout = if now < self.degraded_until { self.election / 5 } else { self.election };
+        let one_tick = self.election / TICKS_PER_ELECTION;
+        let timeout = if now < self.degraded_until { one_tick } else { self.election };
         let makes_progress = apply_stall < timeout || vitals.is_transmitting;
         let is_catching_up = vitals.apply != Apply::Idle && makes_progress;
 

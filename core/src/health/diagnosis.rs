@@ -11,7 +11,7 @@ use crate::mutants::mutated;
 
 /// How many times faster a peer must be.
 const RATIO: u32 = 4;
-/// An election takes four syncs in a row. On slow disks, that pause is worth it only after a hang of this many.
+/// A new leader needs three syncs in a row before it commits. That pause is worth it only after a hang of this many.
 const HANG_IN_SUCCESSOR_SYNCS: u32 = 16;
 
 /// The latencies of a member that are high enough to matter. They prove nothing without a comparison.
@@ -19,24 +19,21 @@ const HANG_IN_SUCCESSOR_SYNCS: u32 = 16;
 pub(super) struct Symptoms {
     wal: Option<Duration>,
     store: Option<Duration>,
-    pub(super) hangs: bool,
-    /// The slowest WAL sync that a successor may have.
-    successor_sync_max: Duration,
+    /// Whether a WAL sync has run for so long that it is a symptom by itself, without a second slow one.
+    pub(super) is_wal_stuck: bool,
 }
 
 impl Symptoms {
     pub(super) fn of(vitals: &Vitals, election: Duration) -> Self {
-        let hangs = |latency: Latency| 3 * election / 2 <= latency.running;
+        let is_stuck = |latency: Latency| 3 * election / 2 <= latency.running;
         let above = |latency: Latency, threshold: Duration| {
-            let measured = if hangs(latency) { latency.running } else { latency.sustained };
+            let measured = if is_stuck(latency) { latency.running } else { latency.sustained };
             (threshold <= measured).then_some(measured)
         };
-        let longest_running = vitals.wal.running.max(vitals.store.running);
         Self {
-            successor_sync_max: (election / 10).max(longest_running / HANG_IN_SUCCESSOR_SYNCS),
             wal: above(vitals.wal, election / 10),
             store: above(vitals.store, election),
-            hangs: hangs(vitals.wal) || hangs(vitals.store),
+            is_wal_stuck: is_stuck(vitals.wal),
         }
     }
 
@@ -76,7 +73,7 @@ impl Diagnosis<'_> {
         match response {
             Response::Report(report) => self.symptoms.is_outpaced_by(report),
             Response::Unsupported | Response::Silent => {
-                self.symptoms.hangs && self.symptoms.wal.is_some() && self.vitals.persisted < self.vitals.commit
+                self.symptoms.is_wal_stuck && self.vitals.persisted < self.vitals.commit
             }
             Response::Down => false,
         }
@@ -101,7 +98,7 @@ impl Diagnosis<'_> {
     pub(super) fn transferee(&self) -> Option<MemberId> {
         let is_fit = |peer: &Response| match peer {
             Response::Report(report) => {
-                let is_elected_quickly = report.wal <= self.symptoms.successor_sync_max;
+                let is_elected_quickly = report.wal <= self.vitals.longest_running() / HANG_IN_SUCCESSOR_SYNCS;
                 report.can_read && report.cause.is_none() && is_elected_quickly
             }
             _ => true,

@@ -1,12 +1,14 @@
 //! Decides when a sick leader gives up leadership.
 //!
-//! A leader whose disk is slow *transfers* leadership to a faster follower. A leader whose appends are lost cannot do
+//! A leader whose disk hangs *transfers* leadership to a faster follower. A leader whose appends are lost cannot do
 //! that, because a transferee needs its whole log, so it *steps down*. It also steps down if a transfer times out.
 //!
-//! Every handover interrupts clients, so the trouble must last for a while first. A leader that is *stuck*, with a hung
-//! disk or lost appends, waits for one election timeout. A leader that is merely slow waits longer, because it still
-//! commits through its followers. If each leader in turn has the same trouble, handovers do not help, so each one makes
-//! the member wait longer before its next.
+//! A leader whose disk is merely slow stays. It commits through its followers, so its clients hardly notice, whereas a
+//! handover interrupts them and can coincide with a second fault. A hung disk is different, because the entries that
+//! wait for it eventually fill the leader's memory, and then the whole cluster stalls.
+//!
+//! If each leader in turn has the same trouble, handovers do not help. Each one therefore doubles the time for which
+//! the trouble must last before the next. For a disk, they stop once that time is longer than its syncs take.
 //!
 //! A new leader gives every lease its full TTL, unless the lease has a checkpoint. One election timeout before a
 //! transfer, the leader therefore starts to write checkpoints. The transfer does not wait for them.
@@ -15,19 +17,17 @@
 
 use core::time::Duration;
 
-use super::condition::HOLD;
+use super::condition::{HOLD, HUNG_AFTER};
 use super::diagnosis::Diagnosis;
 use super::streak::Streak;
 use crate::ids::MemberId;
 use crate::mutants::mutated;
 
-/// The election timeouts for which a stuck leader waits, by the number of its recent handovers.
-const STUCK_WAITS: [u32; 6] = [1, 2, 4, 8, 16, 32];
-/// The same for a slow leader. With the time to notice the slowness, the first wait outlasts a hiccup of 2 s.
-const SLOW_WAITS: [u32; 4] = [2, 30, 300, 900];
-/// A handover stays recent for this many times the wait that follows it. If the other members have the same trouble,
-/// leadership comes back within that time, even in a cluster of seven.
-const WAITS_UNTIL_RESET: u32 = 8;
+/// How often the waits double at most.
+const DOUBLINGS_MAX: u32 = 4;
+/// The election timeouts without a handover after which the waits are short again. If the other members have the same
+/// trouble, leadership comes back within that time, even in a cluster of seven.
+const RESET_AFTER: u32 = 7 * (HUNG_AFTER << DOUBLINGS_MAX);
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Handover {
@@ -54,19 +54,12 @@ enum Phase {
     },
 }
 
-/// What the member has observed since it became the leader.
-#[derive(Clone, Copy, Debug, Default)]
-struct Evidence {
-    loses_appends: Streak,
-    has_faster_follower: Streak,
-    phase: Phase,
-}
-
 #[derive(Debug, Default)]
 pub(super) struct Handovers {
     election: Duration,
-    evidence: Evidence,
-    recent_handovers: usize,
+    loses_appends: Streak,
+    phase: Phase,
+    recent_handovers: u32,
     handed_over_at: Option<Duration>,
 }
 
@@ -81,19 +74,20 @@ impl Handovers {
 
     /// `commit_stall` is how long the leader has had uncommitted entries without committing any.
     pub(super) fn check(&mut self, now: Duration, diagnosis: &Diagnosis<'_>, commit_stall: Duration) -> Decision {
-        if self.handed_over_at.is_some_and(|at| at + WAITS_UNTIL_RESET * self.wait(&SLOW_WAITS) <= now) {
+        if self.handed_over_at.is_some_and(|at| at + RESET_AFTER * self.election <= now) {
             self.recent_handovers = 0;
         }
         if !diagnosis.vitals.role.is_leader {
-            self.evidence = Evidence::default();
+            self.loses_appends = Streak::default();
+            self.phase = Phase::Observing;
             return Decision::Stay;
         }
-        let mut loses_appends = self.wait(&STUCK_WAITS) <= commit_stall && diagnosis.are_appends_lost(commit_stall);
+        let mut loses_appends = self.backed_off(1) <= commit_stall && diagnosis.are_appends_lost(commit_stall);
         if mutated!(StuckLeaderStays) {
             loses_appends = false;
         }
         let mut decision = self.check_disk(now, diagnosis);
-        if self.evidence.loses_appends.confirm(now, loses_appends) {
+        if self.loses_appends.confirm(now, loses_appends) {
             decision = Decision::HandOver(Handover::StepDown);
         }
         if matches!(decision, Decision::HandOver(_)) {
@@ -103,41 +97,42 @@ impl Handovers {
         decision
     }
 
-    fn wait(&self, waits: &[u32]) -> Duration {
-        waits[self.recent_handovers.min(waits.len() - 1)] * self.election
+    /// This many election timeouts, doubled for each recent handover.
+    fn backed_off(&self, timeouts: u32) -> Duration {
+        (timeouts << self.recent_handovers.min(DOUBLINGS_MAX)) * self.election
     }
 
     fn check_disk(&mut self, now: Duration, diagnosis: &Diagnosis<'_>) -> Decision {
-        let wait = if diagnosis.symptoms.hangs { self.wait(&STUCK_WAITS) } else { self.wait(&SLOW_WAITS) };
-        let mut transferee = if diagnosis.is_dispensable() { diagnosis.transferee() } else { None };
-        if mutated!(SlowLeaderStays) {
+        let hung_for = diagnosis.vitals.longest_running();
+        // A transfer has already doubled the wait, and must still end in time.
+        let (is_due, is_nearly_due) = match self.phase {
+            Phase::Transferring { deadline } if now < deadline => return Decision::Stay,
+            Phase::Transferring { .. } => (true, HUNG_AFTER * self.election <= hung_for),
+            Phase::Observing | Phase::Checkpointing => {
+                let wait = self.backed_off(HUNG_AFTER);
+                (wait <= hung_for, wait <= hung_for + self.election)
+            }
+        };
+        let mut transferee = if is_nearly_due && diagnosis.is_dispensable() { diagnosis.transferee() } else { None };
+        if mutated!(HungLeaderStays) {
             transferee = None;
         }
-        let Evidence { has_faster_follower, phase, .. } = &mut self.evidence;
-        let slow_for = has_faster_follower.update(now, transferee.is_some());
-        if matches!(*phase, Phase::Transferring { deadline } if now < deadline) {
-            return Decision::Stay;
-        }
         let Some(transferee) = transferee else {
-            *phase = Phase::Observing;
+            self.phase = Phase::Observing;
             return Decision::Stay;
         };
         assert!(diagnosis.vitals.role.other_voters.contains(&transferee), "only a voter can lead");
-        match *phase {
-            Phase::Observing if wait <= slow_for + self.election => {
-                *phase = Phase::Checkpointing;
-                Decision::CheckpointLeases
+        let (phase, decision) = match self.phase {
+            Phase::Observing => (Phase::Checkpointing, Decision::CheckpointLeases),
+            Phase::Checkpointing if !is_due => (Phase::Checkpointing, Decision::Stay),
+            Phase::Checkpointing => {
+                let deadline = now + self.election;
+                (Phase::Transferring { deadline }, Decision::HandOver(Handover::Transfer(transferee)))
             }
-            Phase::Checkpointing if wait <= slow_for => {
-                *phase = Phase::Transferring { deadline: now + self.election };
-                Decision::HandOver(Handover::Transfer(transferee))
-            }
-            Phase::Observing | Phase::Checkpointing => Decision::Stay,
-            Phase::Transferring { .. } => {
-                *phase = Phase::Observing;
-                Decision::HandOver(Handover::StepDown)
-            }
-        }
+            Phase::Transferring { .. } => (Phase::Observing, Decision::HandOver(Handover::StepDown)),
+        };
+        self.phase = phase;
+        decision
     }
 }
 
@@ -152,12 +147,19 @@ mod tests {
     use crate::ids::Index;
 
     const SECOND: Duration = Duration::from_secs(1);
+    const TRANSFER: Decision = Decision::HandOver(Handover::Transfer(MemberId(2)));
 
-    /// Runs a member whose syncs are slow whenever it leads, and which is elected again at once after each handover.
-    /// Returns each decision with its second.
-    fn decisions(seconds: u32) -> Vec<(u32, Decision)> {
+    #[derive(Clone, Copy, PartialEq)]
+    enum Transfers {
+        /// The member is then elected again at once.
+        Succeed,
+        TimeOut,
+    }
+
+    /// Runs a leader whose syncs take `sync_seconds` each. Returns each decision with its second.
+    fn decisions(sync_seconds: u32, transfers: Transfers, seconds: u32) -> Vec<(u32, Decision)> {
         let mut vitals = Vitals::default();
-        vitals.wal.sustained = SECOND / 2;
+        vitals.wal.sustained = sync_seconds * SECOND;
         vitals.role.is_voter = true;
         vitals.role.other_voters = vec![MemberId(2), MemberId(3)];
         vitals.role.followers = vec![(MemberId(2), Index(2)), (MemberId(3), Index(1))];
@@ -166,7 +168,8 @@ mod tests {
         let mut decisions = Vec::new();
         let mut decision = Decision::Stay;
         for second in 0..seconds {
-            vitals.role.is_leader = !matches!(decision, Decision::HandOver(_));
+            vitals.wal.running = second % sync_seconds * SECOND;
+            vitals.role.is_leader = decision != TRANSFER || transfers == Transfers::TimeOut;
             let responses = vec![(MemberId(2), report), (MemberId(3), report)];
             let diagnosis = Diagnosis { vitals: &vitals, symptoms: Symptoms::of(&vitals, SECOND), responses };
             decision = handovers.check(second * SECOND, &diagnosis, Duration::ZERO);
@@ -178,14 +181,20 @@ mod tests {
     }
 
     #[test]
-    fn slow_leader_outwaits_a_hiccup_and_checkpoints_before_it_transfers() {
-        let transfer = Decision::HandOver(Handover::Transfer(MemberId(2)));
-        assert_eq!(decisions(10), [(1, Decision::CheckpointLeases), (2, transfer)]);
+    fn slow_leader_stays() {
+        assert_eq!(decisions(1, Transfers::Succeed, 100), []);
+    }
+
+    #[test]
+    fn hung_leader_checkpoints_before_it_transfers_and_steps_down_if_the_transfer_fails() {
+        let step_down = Decision::HandOver(Handover::StepDown);
+        let expected = [(2, Decision::CheckpointLeases), (3, TRANSFER), (4, step_down)];
+        assert_eq!(decisions(100, Transfers::TimeOut, 6), expected);
     }
 
     #[test]
     fn handovers_that_do_not_help_become_rare() {
-        let handovers = decisions(2_000).into_iter().filter(|(_, decision)| matches!(decision, Decision::HandOver(_)));
-        assert_eq!(handovers.map(|(second, _)| second).collect::<Vec<_>>(), [2, 34, 336, 1_238]);
+        let transfers = decisions(5, Transfers::Succeed, 700).into_iter().filter(|(_, decision)| *decision == TRANSFER);
+        assert_eq!(transfers.map(|(second, _)| second).collect::<Vec<_>>(), [3, 343, 683]);
     }
 }

@@ -161,6 +161,13 @@ pub struct Vitals {
     pub is_exempt: bool,
 }
 
+impl Vitals {
+    /// The age of the oldest sync in progress, of the WAL or the store.
+    fn longest_running(&self) -> Duration {
+        self.wal.running.max(self.store.running)
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 pub struct RoleVitals {
     pub is_leader: bool,

@@ -18,7 +18,7 @@ use crate::ids::MemberId;
 use crate::policy::{Policies, Policy};
 
 /// While the member has work or a symptom. An idle member ticks twice per election timeout.
-const TICKS_PER_ELECTION: u32 = 5;
+pub(super) const TICKS_PER_ELECTION: u32 = 5;
 
 /// The actions of one tick.
 #[derive(Clone, Debug, Default)]

@@ -12,7 +12,7 @@ pub(super) struct Streak {
 
 impl Streak {
     /// Returns the length of the streak. It is zero at the first tick at which the condition holds.
-    pub(super) fn update(&mut self, now: Duration, holds: bool) -> Duration {
+    fn update(&mut self, now: Duration, holds: bool) -> Duration {
         if !holds {
             self.since = None;
             return Duration::ZERO;

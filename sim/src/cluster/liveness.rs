@@ -63,6 +63,13 @@ enum Fault {
     Killed,
 }
 
+impl Fault {
+    /// Whether a leader with this fault must stay the leader.
+    const fn is_merely_slow(self) -> bool {
+        matches!(self, Self::Wal(millis) | Self::Disk(millis) if millis < HANG_MILLIS)
+    }
+}
+
 const FAULTS: [Fault; 13] = [
     Fault::Wal(200),
     Fault::Wal(HANG_MILLIS),
@@ -277,7 +284,8 @@ impl Run {
         self.cluster.run_for(DEADLINE).await?;
         join_all(holders).await.into_iter().try_for_each(|holder| holder.expect("a panic ends the run").map(drop))?;
         // An election may need a second term after a split vote.
-        let terms_max = if sick[0].0 == 0 { 3 * sick.len() as u64 } else { 0 };
+        let must_move = matches!(sick[0], (0, fault) if !fault.is_merely_slow());
+        let terms_max = if must_move { 3 * sick.len() as u64 } else { 0 };
         require(self.term() <= term + terms_max, || format!("the term rose from {term} to {}", self.term()))?;
         let samples = self.samples.lock().expect("a panic ends the run");
         check_requests(&samples, start, P99_MAX)?;
@@ -296,7 +304,8 @@ impl Run {
                 _ => Cause::Link,
             };
             let (member, _) = self.cluster.net.server_at((self.leader + distance) % self.size).expect("it runs");
-            require(!member.driver().state().is_leader(), || "a sick member leads".to_owned())?;
+            let may_lead = fault.is_merely_slow();
+            require(may_lead || !member.driver().state().is_leader(), || "a sick member leads".to_owned())?;
             let cause = member.diverter().assessment().cause;
             require(cause == Some(expected), || format!("the cause of {fault:?} is {cause:?}"))?;
         }

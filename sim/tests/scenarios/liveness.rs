@@ -52,7 +52,7 @@ fn each_broken_availability_rule_is_detected() {
         (Io(ApplyWaitsForSync), "OnlyEndpointSlow", "p99"),
         (Io(StoreAheadOfWal), "Wal", "ahead of the WAL"),
         (Io(TimeoutRetryable), "", "applied twice"),
-        (Core(SlowLeaderStays), "(0, ", "a sick member leads"),
+        (Core(HungLeaderStays), "(0, Wal(3600000", "a sick member leads"),
         (Core(StuckLeaderStays), "(0, CannotSendLargePackets", "a sick member leads"),
         (Core(SlowWithoutComparison), "AllDisksSlow", "equally slow"),
         (Core(DivertedWithoutQuorum), "QuorumDown", "sent away"),

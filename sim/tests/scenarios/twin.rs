@@ -158,6 +158,12 @@ fn slow_leader_stays_if_the_quorum_needs_its_disk() {
 }
 
 #[test]
+fn slow_leader_causes_no_pause_when_a_follower_fails() {
+    let spells = [spell(500, 11_500, slow_disk(0, 608)), spell(3_000, 9_000, Fault::Isolated { member: 2 })];
+    assert_no_harm(&three_members(12_000, &spells, &[client(GO, Some(1), Work::Reads { per_second: 39 })]));
+}
+
+#[test]
 fn leadership_stays_while_the_disks_are_briefly_slow_in_turn() {
     let in_turn = Fault::SlowDisks { disks: Disks::InTurn { turn_millis: 3_000 }, sync_millis: 2_247 };
     let spells = [spell(1_100, 350, slow_disks(941)), spell(900, 5_150, in_turn)];
@@ -192,7 +198,7 @@ fn elections_converge_if_the_quorum_needs_a_slow_voter() {
 #[test]
 fn abandoned_lease_expires_on_time_despite_a_handover() {
     let dead_holder = client(GO, None, Work::AbandonedLease { ttl_seconds: 10 });
-    let situation = three_members(10_000, &[spell(3_000, 7_000, slow_disk(0, 400))], &[dead_holder]);
+    let situation = three_members(10_000, &[spell(3_000, 7_000, slow_disk(0, 7_000))], &[dead_holder]);
     assert_no_harm(&situation);
 }
 

@@ -78,7 +78,7 @@ fn give_up_leadership<B: Backend>(member: &ServerContext<B>, handover: Handover)
     match handover {
         Handover::Transfer(to) => {
             Mark::SickLeaderTransferred.hit();
-            tracing::warn!(%to, "this leader is slower than its followers; transferring leadership");
+            tracing::warn!(%to, "this leader's disk hangs; transferring leadership");
         }
         Handover::StepDown => {
             Mark::SickLeaderSteppedDown.hit();
