@@ -24,9 +24,9 @@ pub const SHUTDOWN_CHECKPOINTS_MAX: usize = 100;
 pub const SHUTDOWN_CHECKPOINTS_IN_FLIGHT_MAX: usize = 16;
 /// Queued completions from the WAL writer or the committer. When full, the sender waits.
 pub const COMPLETIONS_MAX: usize = 64;
-/// Batches queued for the WAL writer. When full, the driver accepts no new proposals, unless the
-/// quorum commits without this member.
-pub const WAL_BATCHES_MAX: usize = 4;
+/// Batches queued for the WAL writer, enough for a sync of 5 s. While the driver holds a batch back, it accepts no new
+/// proposals, unless the quorum commits without this member. The Raft log's memory share limits their bytes.
+pub const WAL_BATCHES_MAX: usize = 256;
 /// Commit index updates that wait to piggyback on a synced write. At the limit, they are written on their own.
 pub const LAZY_WRITES_MAX: usize = 64;
 /// Unapplied committed entries above which the driver rejects proposals, as in etcd.

@@ -13,9 +13,9 @@ use bytes::Bytes;
 use detcd_core::ids::Index;
 use detcd_core::membership::{Membership, Version};
 use detcd_core::raft::{Configuration, LogPosition, Raft, Sync, Write};
-use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::oneshot;
 
+use super::wal_queue::WalQueue;
 use super::{Settings, WorkerQueues};
 use crate::clock::Instant;
 use crate::fault::Fault;
@@ -63,6 +63,7 @@ pub(super) struct Durability<B> {
     pub(super) workers: WorkerQueues,
     /// Writes that have not been sent to the WAL writer yet.
     pub(super) outgoing: wal::Batch,
+    wal_queue: WalQueue,
     /// The request that woke the driver. It is processed before those in the queue.
     pub(super) first_request: Option<Request>,
     /// The index up to which the in-memory Raft log was trimmed.
@@ -165,6 +166,7 @@ impl<B: Backend> Durability<B> {
             store,
             workers,
             outgoing: wal::Batch::default(),
+            wal_queue: WalQueue::default(),
             first_request: None,
             trimmed: settings.snapshot_index,
             retained: None,
@@ -305,11 +307,14 @@ impl<B: Backend> Durability<B> {
         }
     }
 
-    /// The next commit deadline or allocation retry.
+    /// The next commit deadline, allocation retry or overdue WAL batch.
     pub(super) fn deadline(&self) -> Option<Instant> {
         // While a commit is in flight, its completion wakes the driver, so no timer is needed.
         let (_, committing) = self.store.batch_status();
-        [self.commit_deadline().filter(|_| !committing), self.space.retry_at].into_iter().flatten().min()
+        [self.commit_deadline().filter(|_| !committing), self.space.retry_at, self.wal_queue.due]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Handles a report from the WAL writer. Returns how many writes became durable.
@@ -388,10 +393,9 @@ impl<B: Backend> Durability<B> {
     /// Sends queued writes to the WAL writer and, if a commit is due, the open batch to the committer.
     pub(super) fn dispatch(&mut self, raft: &Raft, now: Instant) -> Result<(), Fault> {
         if self.has_urgent_writes() {
-            match self.workers.wal.try_reserve().map(|permit| permit.send(std::mem::take(&mut self.outgoing))) {
-                Ok(()) | Err(TrySendError::Full(())) => {}
-                Err(TrySendError::Closed(())) => return Err(self.wal_writer_fault()),
-            }
+            self.wal_queue.offer(&self.workers.wal, &mut self.outgoing, now).map_err(|_| self.wal_writer_fault())?;
+        } else {
+            self.wal_queue.due = None;
         }
         if self.space.retry_at.is_some_and(|due| due <= now) {
             self.space.retry_at = Some(now + SPACE_RETRY_INTERVAL);

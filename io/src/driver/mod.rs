@@ -33,6 +33,7 @@ mod transfer;
 mod trim;
 mod vitals;
 mod wait;
+mod wal_queue;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 
 use super::Driver;
 use super::durability::FINAL_COMMIT_TIMEOUT;
-use super::wait::send_wal_batch;
+use super::wal_queue::send_wal_batch;
 use crate::fault::Fault;
 use crate::store::backend::Backend;
 use crate::wal;

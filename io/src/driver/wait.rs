@@ -4,6 +4,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::Driver;
 use super::log_memory::LogMemory;
+use super::wal_queue::send_wal_batch;
 use crate::handle::Request;
 use crate::peer::Incoming;
 use crate::snapshots::SnapshotEvent;
@@ -104,13 +105,5 @@ impl<B: Backend> Driver<B> {
             tokio::task::yield_now().await;
         }
         wake
-    }
-}
-
-/// Waits for capacity in the WAL writer's queue and sends the pending writes.
-pub(super) async fn send_wal_batch(sender: &mpsc::Sender<wal::Batch>, outgoing: &mut wal::Batch) {
-    // A closed queue is detected by the next receive of a report.
-    if let Ok(permit) = sender.reserve().await {
-        permit.send(std::mem::take(outgoing));
     }
 }
