@@ -127,13 +127,14 @@ impl Diagnosis<'_> {
 
     /// Whether only this leader's links explain that nothing has committed for so long, and the others could form a
     /// quorum without it. A follower that has acknowledged the next entry has lost nothing. If the quorum then lacks
-    /// only this leader's own sync, a successor would have to wait for the same disk.
+    /// only this leader's own sync, a successor would have to wait for the same disk. A silent follower's disk is
+    /// assumed to be as slow as the leader's, because one lost poll must not depose the leader of a slow cluster.
     pub(super) fn are_appends_lost(&self, stall: Duration) -> bool {
         let Vitals { role, commit, is_transmitting, .. } = self.vitals;
         let has_acknowledged = |id| role.followers.iter().any(|(other, matched)| *other == id && commit < matched);
         let could_acknowledge = |peer: &Response| match peer {
             Response::Report(report) => !report.is_busy && report.wal <= stall / RATIO,
-            Response::Silent => true,
+            Response::Silent => self.vitals.wal.worst <= stall / RATIO,
             Response::Unsupported | Response::Down => false,
         };
         let waiting = self.responses.iter().filter(|(id, peer)| could_acknowledge(peer) && !has_acknowledged(*id));

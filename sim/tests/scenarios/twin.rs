@@ -164,6 +164,13 @@ fn slow_leader_causes_no_pause_when_a_follower_fails() {
 }
 
 #[test]
+fn leader_of_a_slow_cluster_stays_through_a_short_partition() {
+    let spells = [spell(7_400, 22_600, slow_disks(2_492)), spell(8_450, 150, Fault::Isolated { member: 0 })];
+    let writer = client(GO, Some(0), Work::Writes { per_second: 43, value_bytes: 17 });
+    assert_no_harm(&three_members(30_000, &spells, &[writer]));
+}
+
+#[test]
 fn leadership_stays_while_the_disks_are_briefly_slow_in_turn() {
     let in_turn = Fault::SlowDisks { disks: Disks::InTurn { turn_millis: 3_000 }, sync_millis: 2_247 };
     let spells = [spell(1_100, 350, slow_disks(941)), spell(900, 5_150, in_turn)];
