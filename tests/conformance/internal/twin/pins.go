@@ -103,6 +103,11 @@ var pins = append([]pin{
 		Spells:  []Spell{{Start: second, Length: 6 * second, Fault: Isolated, Member: 1}},
 		Clients: []Client{writer, {Library: Go, Route: OneMemberThenAll, Member: 1, Work: Work{Kind: QuietWatch, Count: 1}}},
 	}},
+	{"sick/partition-before-the-first-compaction", watchCompacted, Situation{
+		Cluster: three, Load: 9 * second, Compaction: 300 * ms,
+		Spells:  []Spell{{Start: 100 * ms, Length: 6 * second, Fault: Isolated, Member: 1}},
+		Clients: []Client{writer, {Library: Go, Route: OneMemberThenAll, Member: 1, Work: Work{Kind: QuietWatch, Count: 1}}},
+	}},
 	{"sick/partition-under-a-plain-watch", "", Situation{
 		Cluster: three, Load: 13 * second, Spells: []Spell{{Length: 13 * second, Fault: Isolated, Member: 1}},
 		Clients: []Client{{Library: GRPC, Route: OneMember, Member: 1, Work: Work{Kind: QuietWatch, Count: 1}}, {Library: JSON, Route: OneMember, Member: 1, Work: Work{Kind: QuietWatch, Count: 1}}},
