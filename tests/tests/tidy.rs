@@ -118,6 +118,7 @@ const BANNED: &[(&str, &[&str], &[&str])] = &[
         "thread::Builder",
         &["core", "io", "server"],
         &[
+            "io/src/disk/real.rs",
             "server/src/failpoints/http.rs",
             "server/node/src/member/handle.rs",
             "server/common/src/log/buffered.rs",

@@ -172,7 +172,7 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Called before each fsync. Returns whether it has written a ballot, which [`Self::sync_with_watermark`] must sync.
+    /// Called before each fsync. Returns whether it has written a ballot for [`Self::sync_with_watermark`].
     pub(super) async fn write_new_ballot(&mut self) -> Result<bool, Fault> {
         let ballot = self.ballot();
         let Some(&(_, previous)) = self.watermark.as_ref().filter(|(_, previous)| previous.ballot != ballot) else {
