@@ -16,7 +16,7 @@ pub enum Policy {
     LeaderHandover,
     /// Starts an election as soon as the leader refuses connections.
     FastFailover,
-    /// Slows defragmentation and snapshots down while clients are active.
+    /// Slows defragmentation and snapshots down under load.
     MaintenancePacing,
 }
 

@@ -83,12 +83,18 @@ impl MemberState {
     pub fn on_request(&self, latency: Duration) {
         // A sample is not worth waiting for.
         if let Ok(mut activity) = self.activity.try_lock() {
-            activity.on_request(latency);
+            activity.requests.observe(latency);
+        }
+    }
+
+    pub(crate) fn on_wal_synced(&self, latency: Duration) {
+        if let Ok(mut activity) = self.activity.try_lock() {
+            activity.wal_syncs.observe(latency);
         }
     }
 
     pub(crate) fn activity(&self) -> Activity {
-        Activity { applied: self.applied(), ..*self.activity.lock().unwrap_or_else(PoisonError::into_inner) }
+        *self.activity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The current Raft term.

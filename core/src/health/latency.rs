@@ -34,14 +34,18 @@ impl Stopwatch {
         self.started.get_or_insert(now);
     }
 
-    pub fn finish(&mut self, now: Duration) {
-        if let Some(started) = self.started.take() {
-            (self.previous, self.last, self.finished) = (self.last, now.saturating_sub(started), now);
-            let until = now + self.last.min(PEAK_HOLD_MAX);
-            if self.peak_until < until {
-                (self.peak, self.peak_until) = (self.last, until);
-            }
+    /// Returns the latency of the operation, if one was running.
+    pub fn finish(&mut self, now: Duration) -> Option<Duration> {
+        let started = self.started.take()?;
+        self.previous = self.last;
+        self.last = now.saturating_sub(started);
+        self.finished = now;
+        let until = now + self.last.min(PEAK_HOLD_MAX);
+        if self.peak_until < until {
+            self.peak = self.last;
+            self.peak_until = until;
         }
+        Some(self.last)
     }
 
     #[must_use]

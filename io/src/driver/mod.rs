@@ -322,7 +322,9 @@ impl<B: Backend> Driver<B> {
             self.durability.retained = self.oldest_needed();
         }
         if let Some(writes) = self.durability.on_report(report)? {
-            self.timers.meters.wal.finish(self.timers.epoch.elapsed());
+            if let Some(latency) = self.timers.meters.wal.finish(self.timers.epoch.elapsed()) {
+                self.handle.state().on_wal_synced(latency);
+            }
             self.step(Input::Persisted { writes });
         }
         Ok(())

@@ -15,11 +15,10 @@ type knownFailure struct {
 }
 
 const (
-	refused           = "refused-instead-of-delayed"
-	importTimesOut    = "import-times-out-on-slowed-disks"
-	maintenanceIsSlow = "maintenance-is-slow"
-	stopsAtOnce       = "stopping-member-does-not-linger"
-	watchCompacted    = "moved-watch-is-compacted"
+	refused        = "refused-instead-of-delayed"
+	importTimesOut = "import-times-out-on-slowed-disks"
+	stopsAtOnce    = "stopping-member-does-not-linger"
+	watchCompacted = "moved-watch-is-compacted"
 )
 
 // The first entry that matches names a finding.
@@ -29,10 +28,6 @@ var knownFailures = []knownFailure{
 	{stopsAtOnce, Finding.followsFromAStop},
 	{importTimesOut, func(f Finding) bool {
 		return f.Situation.hasFsyncOf(50*ms) && f.Client().Work.Kind == Import && (f.Harm == SlowerJob || f.timesOut())
-	}},
-	{maintenanceIsSlow, func(f Finding) bool {
-		kind := f.Client().Work.Kind
-		return (kind == Defragment || kind == Snapshot) && (f.Harm == SlowerJob || f.timesOut())
 	}},
 }
 

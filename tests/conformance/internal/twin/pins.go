@@ -166,7 +166,7 @@ var pins = append([]pin{
 		Spells:  []Spell{{Start: second, Length: 11 * second, Fault: SlowDisks, Fsync: 300 * ms, OnlyWAL: true}},
 		Clients: []Client{{Library: Go, Work: Work{Kind: Import, Count: 3_000, Workers: 3_000, Bytes: 50_000, Start: 1100 * ms}}},
 	}},
-	{"load/defragment-a-follower", maintenanceIsSlow, Situation{
+	{"load/defragment-a-follower", "", Situation{
 		Cluster: three, Load: 8 * second, Background: AtLeader, Spells: []Spell{{Length: 8 * second, Fault: SlowDisks, Fsync: 10 * ms}},
 		Clients: []Client{
 			{Library: Go, Route: OneMember, Member: 1, Deadline: toolTimeout, Work: Work{Kind: Defragment, Count: 1, Bytes: 150_000_000, Start: second}},
