@@ -3,6 +3,9 @@
 //! Most of that backlog is in the client's buffers, where no socket option can see it. The acknowledgement of a ping
 //! waits in the same queue. So whatever is read before it was sent no later than the ping arrived.
 //!
+//! A ping also waits inside a client that is slow itself. The member then reads all input as soon as it arrives. So a
+//! wait counts only as far as the member has left input unread for a part of it.
+//!
 //! Large requests are different: clients send their headers at once, and interleave their data. The age of these
 //! uploads is measured instead.
 
@@ -19,6 +22,9 @@ const UPLOADS_MAX: usize = 4_096;
 const DRAINS_MIN: u8 = 4;
 /// Renewals on the same connection wait for as long.
 const WAIT_MAX: Duration = Duration::from_secs(2);
+/// A wait counts for at most this many times as long as input was left unread. Even a member that cannot keep up
+/// empties the socket at times, before TCP refills it.
+const WAIT_PER_DELAY: u32 = 4;
 
 /// If the next turn to read comes later, the CPU is starved.
 const ROUND_MAX: Duration = Duration::from_millis(40);
@@ -30,8 +36,10 @@ pub struct Backlog {
     paused_at: Option<Duration>,
     starved_until: Option<Duration>,
     requests: u64,
-    /// The time of each unacknowledged ping, and the requests that had been read by then.
-    pings: VecDeque<(Duration, u64)>,
+    /// The total time for which the member has left input unread.
+    delay: Duration,
+    /// The unacknowledged pings.
+    pings: VecDeque<Ping>,
     /// Pings from before the connection was last drained. They wait for the network, not for this member.
     obsolete: usize,
     /// Since it was last busy.
@@ -40,6 +48,14 @@ pub struct Backlog {
     /// By stream, when each incomplete upload began. Empty unless the connection is busy.
     uploads: BTreeMap<u32, Duration>,
     newest_upload: u32,
+}
+
+/// The time of a ping, and the connection's totals at that time.
+#[derive(Clone, Copy, Debug)]
+struct Ping {
+    sent: Duration,
+    requests: u64,
+    delay: Duration,
 }
 
 /// A lower bound for a request that is read now.
@@ -79,7 +95,7 @@ impl Backlog {
         let is_due = *self.ping_due.get_or_insert(now + PING_INTERVAL) <= now && self.pings.len() < PINGS_MAX;
         if is_due {
             self.ping_due = Some(now + PING_INTERVAL);
-            self.pings.push_back((now, self.requests));
+            self.pings.push_back(Ping { sent: now, requests: self.requests, delay: self.delay });
         }
         is_due
     }
@@ -89,12 +105,17 @@ impl Backlog {
     pub fn on_turn_ended(&mut self, has_input: bool, now: impl FnOnce() -> Duration) -> bool {
         if has_input || self.paused_at.is_some() {
             let now = now();
+            self.delay += self.current_delay(now);
             let is_late = self.paused_at.is_some_and(|at| at + ROUND_MAX < now);
             self.starved_until =
                 if is_late { Some(now + STARVED_HOLD) } else { self.starved_until.filter(|until| now < *until) };
             self.paused_at = has_input.then_some(now);
         }
         self.starved_until.is_some()
+    }
+
+    fn current_delay(&self, now: Duration) -> Duration {
+        self.paused_at.map_or(Duration::ZERO, |at| now.saturating_sub(at))
     }
 
     /// All input that has arrived since the previous call is read.
@@ -127,8 +148,10 @@ impl Backlog {
     pub fn unread(&self, now: impl FnOnce() -> Duration) -> Option<Unread> {
         let (ping, upload) = (self.pings.get(self.obsolete), self.uploads.values().nth(LIGHT_REQUESTS_MAX));
         let now = (ping.is_some() || upload.is_some()).then(now)?;
-        let (sent, requests) = ping.copied().unwrap_or((now, self.requests));
+        let ping = ping.copied().unwrap_or(Ping { sent: now, requests: self.requests, delay: self.delay });
+        let delay = self.delay + self.current_delay(now) - ping.delay;
+        let waited = now.saturating_sub(ping.sent).min(WAIT_PER_DELAY * delay);
         let upload_age = now.saturating_sub(upload.copied().unwrap_or(now));
-        Some(Unread { waited: now.saturating_sub(sent), requests_ahead: self.requests - requests, upload_age })
+        Some(Unread { waited, requests_ahead: self.requests - ping.requests, upload_age })
     }
 }

@@ -318,9 +318,15 @@ fn noop_probes_release_a_large_write_but_acknowledge_no_later_one() {
     assert_eq!(probes.into_iter().map(releases).collect::<Vec<_>>(), [true, false, false]);
 }
 
+fn backlog_with_unread_input() -> Backlog {
+    let mut backlog = Backlog::default();
+    backlog.on_turn_ended(true, || ms(0));
+    backlog
+}
+
 /// Offers a write that has been unread since 50 ms.
 fn sheds_unread(queue: &mut WriteQueue<()>, write: Write) -> bool {
-    let mut backlog = Backlog::default();
+    let mut backlog = backlog_with_unread_input();
     assert!(!backlog.on_busy(ms(0)) && backlog.on_busy(ms(50)));
     (0..100).for_each(|_| backlog.on_request());
     let unread = backlog.unread(|| write.arrived).unwrap();
@@ -429,7 +435,7 @@ fn turns_alternate_between_connections_and_prefer_older_reads() {
 
 #[test]
 fn wait_is_the_age_of_the_oldest_ping_since_the_connection_was_drained() {
-    let mut backlog = Backlog::default();
+    let mut backlog = backlog_with_unread_input();
     let waited = |backlog: &Backlog| backlog.unread(|| ms(1_000)).map(|unread| unread.waited);
     assert_eq!([0, 49, 50, 60, 300].map(|now| backlog.on_busy(ms(now))), [false, false, true, false, true]);
     assert_eq!(waited(&backlog), Some(ms(950)));
@@ -459,12 +465,24 @@ fn many_slow_uploads_shed_writes_but_no_reads() {
 
 #[test]
 fn late_acknowledgement_of_a_paused_client_sheds_nothing() {
-    let mut backlog = Backlog::default();
+    let mut backlog = backlog_with_unread_input();
     assert!(!backlog.on_busy(ms(0)) && backlog.on_busy(ms(50)));
     for expected in [false, true] {
         (0..16).for_each(|_| backlog.on_request());
         assert_eq!(backlog.unread(|| ms(9_000)).unwrap().is_too_late(ms(2_000), false), expected);
     }
+}
+
+#[test]
+fn ping_that_waits_inside_a_slow_client_shows_no_overload() {
+    let mut backlog = Backlog::default();
+    for burst in (0..5_000).step_by(100) {
+        backlog.on_busy(ms(burst));
+        (0..100).for_each(|_| backlog.on_request());
+        backlog.on_turn_ended(true, || ms(burst));
+        backlog.on_turn_ended(false, || ms(burst + 2));
+    }
+    assert_eq!(backlog.unread(|| ms(5_000)).unwrap().waited, ms(392));
 }
 
 #[test]
