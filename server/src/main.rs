@@ -124,9 +124,7 @@ fn start(config: &Config, shutdown: &ShutdownSignal, lines: &[Line], settings: V
 }
 
 fn run(config: &Config, shutdown: &ShutdownSignal, info: ProcessInfo) -> Result<ExitReason<i32>, Line> {
-    if let Some(limit) = config.limits.memory_limit {
-        memory_monitor::install(limit, allocator::purge);
-    }
+    memory_monitor::install(&config.limits, allocator::purge);
     let started = tune_process(allocator::purge).and_then(|()| ServiceManager::from_env()).and_then(|manager| {
         let environment = Environment {
             shutdown: shutdown.clone(),

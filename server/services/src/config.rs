@@ -17,7 +17,7 @@ pub mod discovery;
 pub mod features;
 pub mod fuzz;
 pub mod logging;
-mod memory;
+pub mod memory;
 mod policies;
 pub mod read;
 pub mod refused;
@@ -193,6 +193,8 @@ pub struct Limits {
     pub memory: Shares,
     /// The memory available to the process, in bytes, if it is known.
     pub memory_limit: Option<usize>,
+    /// Whether that limit is the system's, and not that of `--memory-limit`.
+    pub is_memory_limit_detected: bool,
     pub keepalive: Keepalive,
     pub http_access: HttpAccess,
     /// Whether the gRPC JSON gateway is enabled.

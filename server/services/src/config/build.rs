@@ -89,6 +89,7 @@ pub fn build(
             },
             memory,
             memory_limit,
+            is_memory_limit_detected: memory::is_limit_detected(settings),
             keepalive: keepalive(settings),
             http_access: HttpAccess {
                 origins: settings.texts("cors").to_vec(),

@@ -2,6 +2,7 @@
 //!
 //! The other half is for the key index, allocator overhead and the store's page cache.
 
+use std::cell::Cell;
 use std::io;
 use std::path::Path;
 
@@ -21,6 +22,23 @@ pub(super) fn limit(
         0 => available_memory(|path| String::from_utf8(open(path).ok()?).ok()),
         bytes => Some(bytes),
     })
+}
+
+/// Whether the limit comes from the system, where it can change while the process runs.
+pub(super) fn is_limit_detected(settings: &Settings) -> bool {
+    matches!(parse(settings, "memory-limit"), Ok(0))
+}
+
+/// Detects the limit again. `None` if a file could not be read, because that file may have the lowest limit.
+pub fn current_limit(open: impl Fn(&Path) -> io::Result<Vec<u8>>) -> Option<usize> {
+    let has_failed = Cell::new(false);
+    let note_failure = |error: &io::Error| has_failed.set(has_failed.get() || !is_permanent(error));
+    let limit = available_memory(|path| String::from_utf8(open(path).inspect_err(note_failure).ok()?).ok());
+    limit.filter(|_| !has_failed.get())
+}
+
+fn is_permanent(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied)
 }
 
 /// Zero selects the default.
@@ -67,9 +85,18 @@ fn available_memory(read: impl Fn(&Path) -> Option<String>) -> Option<usize> {
         for directory in Path::new(group.trim_start_matches('/')).ancestors() {
             let limit = |file: &&str| read(&Path::new(root).join(directory).join(file))?.trim().parse::<usize>().ok();
             limits.extend(files.iter().filter_map(limit));
+            if !controllers.is_empty() {
+                let stat = read(&Path::new(root).join(directory).join("memory.stat"));
+                limits.extend(stat.as_deref().and_then(inherited_limit));
+            }
         }
     }
     limits.into_iter().min()
+}
+
+/// The lowest limit of a version 1 cgroup and its ancestors, including those that a container cannot see.
+fn inherited_limit(stat: &str) -> Option<usize> {
+    stat.lines().find_map(|line| line.strip_prefix("hierarchical_memory_limit ")?.trim().parse().ok())
 }
 
 #[cfg(test)]
@@ -104,6 +131,22 @@ mod tests {
         assert_eq!(budget("", &[MEMINFO, v2, ("/sys/fs/cgroup/memory.high", "1000\n")]), Ok(64));
         let v1 = ("/proc/self/cgroup", "5:cpu,cpuacct:/docker/a\n4:memory:/docker/a\n");
         assert_eq!(budget("", &[MEMINFO, v1, ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "536870912")]), Ok(256));
+    }
+
+    #[test]
+    fn limit_of_a_hidden_parent_cgroup_counts() {
+        let v1 = ("/proc/self/cgroup", "4:memory:/\n");
+        let own = ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "9223372036854771712\n");
+        let stat = ("/sys/fs/cgroup/memory/memory.stat", "rss 1\nhierarchical_memory_limit 268435456\n");
+        assert_eq!(budget("", &[MEMINFO, v1, own, stat]), Ok(128));
+    }
+
+    #[test]
+    fn unreadable_file_does_not_pass_for_a_raised_limit() {
+        let limit = |error: io::ErrorKind| {
+            current_limit(|path| if path == Path::new(MEMINFO.0) { Ok(MEMINFO.1.into()) } else { Err(error.into()) })
+        };
+        assert_eq!([io::ErrorKind::NotFound, io::ErrorKind::OutOfMemory].map(limit), [Some(8_192 * MIB), None]);
     }
 
     #[test]
