@@ -2,8 +2,10 @@
 //!
 //! Each consumer has a share of its own, so no client can starve Raft, apply, keep-alives or probes. Responses get
 //! whatever the others leave, because a Kubernetes list is the largest thing that a member must hold at once.
+//! Some consumers can also take [`loans`] beyond their shares.
 
 pub mod connections;
+pub mod loans;
 pub mod pressure;
 
 const MIB: usize = 1 << 20;
@@ -67,7 +69,10 @@ impl Consumer {
 
 /// The bytes that each consumer may hold.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct Shares([usize; Consumer::ALL.len()]);
+pub struct Shares {
+    bytes: [usize; Consumer::ALL.len()],
+    allows_loans: bool,
+}
 
 impl Shares {
     /// Divides a budget of `total` bytes.
@@ -84,27 +89,38 @@ impl Shares {
             Consumer::WatchCache => (total / 16).min(64 * MIB),
             Consumer::Responses => 0,
         };
-        let others = Self(Consumer::ALL.map(share));
+        let others = Self { bytes: Consumer::ALL.map(share), allows_loans: false };
         others.with(Consumer::Responses, total - others.total())
     }
 
     /// The same shares, except for one. Tests and simulations use it to make one consumer run short.
     #[must_use]
     pub const fn with(mut self, consumer: Consumer, bytes: usize) -> Self {
-        self.0[consumer as usize] = bytes;
+        self.bytes[consumer as usize] = bytes;
         self
+    }
+
+    /// The same shares as floors, for a budget that the operator has not set as a ceiling.
+    #[must_use]
+    pub const fn with_loans(self) -> Self {
+        Self { allows_loans: true, ..self }
+    }
+
+    #[must_use]
+    pub const fn allows_loans(&self) -> bool {
+        self.allows_loans
     }
 
     /// The share of one consumer.
     #[must_use]
     pub const fn get(&self, consumer: Consumer) -> usize {
-        self.0[consumer as usize]
+        self.bytes[consumer as usize]
     }
 
     /// The whole budget.
     #[must_use]
     pub fn total(&self) -> usize {
-        self.0.iter().sum()
+        self.bytes.iter().sum()
     }
 }
 

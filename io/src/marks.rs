@@ -22,6 +22,7 @@ marks! {
     HeldProposalForwarded,
     FastFailoverStarted,
     RequestShed,
+    ReadRestarted,
     ClientDiverted,
     SickLeaderTransferred,
     SickLeaderSteppedDown,

@@ -1,25 +1,39 @@
 //! The member's memory budget at run time: what each consumer holds, and admission against its share.
 //!
 //! A [`Charge`] lives as long as the memory that it accounts for. The shares are [`detcd_core::memory::Shares`].
+//! An account that has filled its share borrows by the rules of [`detcd_core::memory::loans`].
 
 pub mod process;
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
+use detcd_core::memory::loans::Ledger;
 pub use detcd_core::memory::{Consumer, Shares};
 use tokio::sync::Notify;
 
 /// The accounts of one member. Clones share them.
 #[derive(Clone, Debug)]
 pub struct MemoryBudget {
-    accounts: Arc<[Arc<Account>; Consumer::ALL.len()]>,
+    bank: Arc<Bank>,
+}
+
+#[derive(Debug)]
+struct Bank {
+    accounts: [Arc<Account>; Consumer::ALL.len()],
+    /// Held while a loan changes, so that two borrowers never get the same memory.
+    loans: Mutex<()>,
+    usage: fn() -> process::Usage,
 }
 
 #[derive(Debug, Default)]
 struct Account {
     limit: usize,
+    /// `None` if this consumer cannot borrow.
+    lender: Option<(Weak<Bank>, Consumer)>,
+    /// Raises the limit. It shrinks as soon as charges are released.
+    loan: AtomicUsize,
     used: AtomicUsize,
     peak: AtomicUsize,
     refusals: AtomicU64,
@@ -53,12 +67,22 @@ impl MemoryBudget {
     /// Creates an unused budget.
     #[must_use]
     pub fn new(shares: Shares) -> Self {
-        let account = |consumer| Arc::new(Account { limit: shares.get(consumer), ..Account::default() });
-        Self { accounts: Arc::new(Consumer::ALL.map(account)) }
+        Self::with_usage(shares, process::usage)
+    }
+
+    fn with_usage(shares: Shares, usage: fn() -> process::Usage) -> Self {
+        let bank = Arc::new_cyclic(|bank| {
+            let account = |consumer: Consumer| {
+                let lender = (shares.allows_loans() && consumer.borrows()).then(|| (Weak::clone(bank), consumer));
+                Arc::new(Account { limit: shares.get(consumer), lender, ..Account::default() })
+            };
+            Bank { accounts: Consumer::ALL.map(account), loans: Mutex::default(), usage }
+        });
+        Self { bank }
     }
 
     fn account(&self, consumer: Consumer) -> &Arc<Account> {
-        &self.accounts[consumer as usize]
+        &self.bank.accounts[consumer as usize]
     }
 
     /// The consumer's share in bytes.
@@ -71,6 +95,15 @@ impl MemoryBudget {
     #[must_use]
     pub fn used(&self, consumer: Consumer) -> usize {
         self.account(consumer).used.load(Relaxed)
+    }
+
+    /// Whether the consumer has filled all but a sixteenth of its share, and could not borrow that much either.
+    #[must_use]
+    pub fn is_nearly_exhausted(&self, consumer: Consumer) -> bool {
+        let account = self.account(consumer);
+        let margin = account.limit / 16;
+        let is_full = account.limit + account.loan.load(Relaxed) < account.used.load(Relaxed) + margin;
+        is_full && !(account.lender.is_some() && self.bank.may_lend(consumer, margin))
     }
 
     /// The consumer's peak usage in bytes since process start.
@@ -125,7 +158,59 @@ impl MemoryBudget {
     }
 }
 
+impl Bank {
+    fn may_lend(&self, borrower: Consumer, bytes: usize) -> bool {
+        let mut ledger = Ledger { budget: 0, unused_floors: 0, loans: 0, own_loan: 0 };
+        for (consumer, account) in Consumer::ALL.into_iter().zip(&self.accounts) {
+            let loan = account.loan.load(SeqCst);
+            ledger.budget += account.limit;
+            ledger.unused_floors += account.limit.saturating_sub(account.used.load(Relaxed).saturating_sub(loan));
+            ledger.loans += loan;
+            if consumer == borrower {
+                ledger.own_loan = loan;
+            }
+        }
+        ledger.may_lend(borrower, bytes, (self.usage)())
+    }
+}
+
 impl Account {
+    const fn limit(&self, priority: Priority) -> usize {
+        match priority {
+            Priority::High => self.limit,
+            Priority::Low => self.limit - self.limit / 8,
+        }
+    }
+
+    /// Adds `bytes` if they fit into the share and the current loan. Returns the usage before.
+    fn try_add(&self, bytes: usize, priority: Priority) -> Option<usize> {
+        let limit = self.limit(priority).saturating_add(self.loan.load(SeqCst));
+        self.used.fetch_update(SeqCst, SeqCst, |used| used.checked_add(bytes).filter(|sum| *sum <= limit)).ok()
+    }
+
+    /// Like [`Self::try_add`], but first borrows the bytes that do not fit.
+    fn borrow_and_add(&self, bytes: usize, priority: Priority) -> Option<usize> {
+        let (bank, borrower) = self.lender.as_ref()?;
+        let bank = bank.upgrade()?;
+        let _loans = bank.loans.lock().unwrap_or_else(PoisonError::into_inner);
+        let available = self.limit(priority) + self.loan.load(SeqCst);
+        let missing = self.used.load(SeqCst).checked_add(bytes)?.saturating_sub(available);
+        if 0 < missing && !bank.may_lend(*borrower, missing) {
+            return None;
+        }
+        // The usage rises first, so that no other charge takes this loan.
+        let before = self.used.fetch_add(bytes, SeqCst);
+        self.loan.fetch_add(missing, SeqCst);
+        Some(before)
+    }
+
+    /// Keeps as much of the loan as leaves the last eighth of the share to charges of high priority.
+    fn repay(&self) {
+        let Some(bank) = self.lender.as_ref().and_then(|(bank, _)| bank.upgrade()) else { return };
+        let _loans = bank.loans.lock().unwrap_or_else(PoisonError::into_inner);
+        self.loan.fetch_min(self.used.load(SeqCst).saturating_sub(self.limit(Priority::Low)), SeqCst);
+    }
+
     fn update_peak(&self, used: usize) {
         // The load avoids writing to a shared cache line in the common case.
         if self.peak.load(Relaxed) < used {
@@ -150,21 +235,22 @@ impl Charge {
         self.bytes
     }
 
-    /// The most that all charges of this priority may hold together.
+    /// The most that all charges of this priority may hold together, without a loan.
     #[must_use]
     pub fn limit(&self, priority: Priority) -> usize {
-        match priority {
-            Priority::High => self.account.limit,
-            Priority::Low => self.account.limit - self.account.limit / 8,
-        }
+        self.account.limit(priority)
+    }
+
+    #[must_use]
+    pub fn can_borrow(&self) -> bool {
+        self.account.lender.is_some()
     }
 
     /// Adds `bytes` if they fit now.
     #[must_use]
     pub fn try_grow(&mut self, bytes: usize, priority: Priority) -> bool {
-        let limit = self.limit(priority);
-        let add = |used: usize| used.checked_add(bytes).filter(|sum| *sum <= limit);
-        let Ok(before) = self.account.used.fetch_update(SeqCst, SeqCst, add) else { return bytes == 0 };
+        let added = self.account.try_add(bytes, priority).or_else(|| self.account.borrow_and_add(bytes, priority));
+        let Some(before) = added else { return bytes == 0 };
         self.account.update_peak(before + bytes);
         self.bytes += bytes;
         true
@@ -213,6 +299,9 @@ impl Charge {
         }
         self.account.used.fetch_sub(self.bytes - bytes, SeqCst);
         self.bytes = bytes;
+        if self.account.loan.load(SeqCst) > 0 {
+            self.account.repay();
+        }
         if self.account.waiters.load(SeqCst) > 0 {
             self.account.released.notify_waiters();
         }
@@ -248,6 +337,24 @@ mod tests {
         assert!(budget.try_charge(Consumer::Probes, 1).is_some());
         drop((low, high));
         assert_eq!((budget.used(REQUESTS), budget.peak(REQUESTS)), (0, 800));
+    }
+
+    #[test]
+    fn loans_leave_the_reserve_for_small_charges_and_are_repaid() {
+        let shares = Shares::of(0).with(REQUESTS, 800).with(Consumer::Probes, 80);
+        let usage = || process::Usage { used: 0, limit: 10_000 };
+        assert!(!MemoryBudget::with_usage(shares, usage).open(REQUESTS).try_grow(701, Priority::Low));
+        let budget = MemoryBudget::with_usage(shares.with_loans(), usage);
+        let mut large = budget.open(REQUESTS);
+        while large.try_grow(1, Priority::Low) {}
+        assert_eq!(large.bytes(), 9_319, "its share, and what the floors leave below 88%");
+        assert!(!budget.is_nearly_exhausted(REQUESTS));
+        let small = budget.try_charge(REQUESTS, 100);
+        assert!(small.is_some() && budget.try_charge(Consumer::Probes, 80).is_some());
+        assert!(!budget.open(Consumer::Responses).try_grow(1_000, Priority::High));
+        drop(large);
+        assert!(budget.open(Consumer::Responses).try_grow(1_000, Priority::High));
+        assert!(!budget.open(Consumer::Probes).try_grow(81, Priority::High), "probes do not borrow");
     }
 
     #[test]

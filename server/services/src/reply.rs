@@ -15,7 +15,9 @@ use detcd_core::reply::{DeleteRangeReply, OpReply, PutReply, RangeAt, Rejected, 
 use detcd_io::blocking;
 use detcd_io::clock::Instant;
 use detcd_io::coop;
+use detcd_io::handle::ProposeError;
 use detcd_io::limits;
+use detcd_io::marks::Mark;
 use detcd_io::mutants::mutated;
 use detcd_io::stats::{add, slow};
 use detcd_io::store::ReadView;
@@ -32,7 +34,7 @@ use crate::request::shedder::LargeRead;
 use crate::request::timeline::Phase;
 use crate::respond::chunked_reply::{AcceptsChunks, CHUNKING_THRESHOLD_BYTES, EncodedLists, HasLists, ListKind};
 use crate::respond::encoded::key_value;
-use crate::respond::reply_budget::{ReplyPermit, SharedPermit};
+use crate::respond::reply_budget::{BudgetExhausted, ReplyPermit, SharedPermit};
 
 /// The fixed cost that a previous key-value adds to a batch: reading a row is as much work as copying this many bytes.
 const ROW_COST_BYTES: usize = 8 << 10;
@@ -64,6 +66,16 @@ pub struct ReplyBuilder<'a, B> {
     chunks: Option<AcceptsChunks>,
     lists: EncodedLists,
     large_read: LargeRead,
+    when_crowded: WhenCrowded,
+}
+
+/// What a response does if too many others are waiting for memory.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum WhenCrowded {
+    Fails,
+    MayRestart,
+    /// It was crowded out. Its error is not for the client.
+    MustRestart,
 }
 
 impl<'a, B: Backend> ReplyBuilder<'a, B> {
@@ -82,6 +94,7 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
             chunks,
             lists: EncodedLists::default(),
             large_read: LargeRead::default(),
+            when_crowded: WhenCrowded::Fails,
         }
     }
 
@@ -174,6 +187,10 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
     async fn charge_to(&mut self, bytes: usize) -> Result<(), Status> {
         self.held_bytes = bytes;
         let result = self.permit.grow_to(bytes).await;
+        if result == Err(BudgetExhausted::Crowded) && self.when_crowded == WhenCrowded::MayRestart {
+            self.when_crowded = WhenCrowded::MustRestart;
+            return Err(status::from_propose_error(ProposeError::TooManyRequests));
+        }
         result.map_err(|reason| self.member.reply_budget().refuse(reason, self.applied_revision))
     }
 
@@ -341,21 +358,39 @@ impl<'a, B: Backend> Ranges<'a, B> {
             blocking::wait_for_capacity().await;
         }
         let started = Instant::now();
-        let mut builder = ReplyBuilder::new(self.member, chunks).for_read(caller);
-        let mut point = ReadPoint::now(builder.view());
-        if mutated!(SerializableBehind) && request.serializable {
-            point.revision = point.compacted.max(point.revision - 1).max(1);
-            point.at = Revision::end_of(point.revision);
-        }
-        let result = match RangeRead::new(request, &point) {
-            Ok(read) => builder.range(read).await,
-            Err(reason) => Err(status::status(status::rejected(reason))),
+        let mut reply_permit = None;
+        let (result, builder) = loop {
+            let mut builder = ReplyBuilder::new(self.member, chunks).for_read(caller);
+            match reply_permit.take() {
+                Some(reply_permit) => builder.permit = reply_permit,
+                None => builder.when_crowded = WhenCrowded::MayRestart,
+            }
+            let result = match RangeRead::new(request, &read_point(builder.view(), request)) {
+                Ok(read) => builder.range(read).await,
+                Err(reason) => Err(status::status(status::rejected(reason))),
+            };
+            if builder.when_crowded != WhenCrowded::MustRestart {
+                break (result, builder);
+            }
+            drop(builder);
+            Mark::ReadRestarted.hit();
+            let budget = self.member.reply_budget();
+            reply_permit = Some(Box::pin(budget.wait_for_turn()).await.map_err(|reason| budget.refuse(reason, None))?);
         };
         self.member.store().stats().range.observe(result.is_ok(), started.elapsed());
         caller.enter(Phase::Other);
         Authorizer::new(self.member).recheck(&permit)?;
         result.map(|reply| (reply, builder))
     }
+}
+
+fn read_point<B: Backend>(view: &ReadView<B>, request: &RangeRequest) -> ReadPoint {
+    let mut point = ReadPoint::now(view);
+    if mutated!(SerializableBehind) && request.serializable {
+        point.revision = point.compacted.max(point.revision - 1).max(1);
+        point.at = Revision::end_of(point.revision);
+    }
+    point
 }
 
 /// Converts a range result to its protobuf form. The header has only a revision.

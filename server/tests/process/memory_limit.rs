@@ -244,3 +244,29 @@ async fn member_that_waits_for_a_repair_limits_its_connections() {
     let _idle: Vec<_> = (0..3000).map(connect).collect();
     node.test_dir.wait_for_log("closing connections for lack of memory").await;
 }
+
+/// With a limit of 256 MiB, the share of responses is 38 MiB.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_read_borrows_free_memory_unless_the_budget_is_explicit() {
+    for (budget, is_served) in [("--memory-budget=0", true), ("--memory-budget=128MiB", false)] {
+        let cluster = Cluster::start_with_flags(1, &["--memory-limit=256MiB", budget]).await;
+        let node = &cluster.nodes[0];
+        for number in 0..42 {
+            node.put(&format!("k{number}"), &"x".repeat(1_000_000)).await;
+        }
+        let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+        let result = node.kv().max_decoding_message_size(usize::MAX).range(all).await;
+        let expected = if is_served { Ok(42) } else { Err(Code::ResourceExhausted) };
+        assert_eq!(result.map(|response| response.get_ref().kvs.len()).map_err(|status| status.code()), expected);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn simultaneous_lists_wait_for_memory() {
+    let cluster = Cluster::start_with_flags(1, &["--memory-budget=64MiB"]).await;
+    let node = &cluster.nodes[0];
+    node.put("k", &"x".repeat(500_000)).await;
+    let list = async |_| node.kv().range(pb::RangeRequest { key: "k".into(), ..Default::default() }).await.map(drop);
+    let results = futures_util::future::join_all((0..300).map(list)).await;
+    assert_eq!(results.iter().filter(|result| result.is_err()).count(), 0);
+}

@@ -55,7 +55,9 @@ fn parse(settings: &Settings, flag: &'static str) -> Result<usize, Invalid> {
 pub(super) fn build(settings: &Settings, available: Option<usize>, lines: &mut Vec<Line>) -> Result<Shares, Invalid> {
     let configured = parse(settings, "memory-budget")?;
     if configured == 0 {
-        return Ok(available.map_or_else(Shares::default, |bytes| Shares::of((bytes / 2).max(BUDGET_BYTES_MIN))));
+        return Ok(
+            available.map_or_else(Shares::default, |bytes| Shares::of((bytes / 2).max(BUDGET_BYTES_MIN)).with_loans())
+        );
     }
     if let Some(available) = available.filter(|available| *available < configured) {
         let line = Line::new(Severity::Warn, "--memory-budget exceeds the memory available to the process");

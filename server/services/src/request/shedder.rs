@@ -254,7 +254,7 @@ impl Shedder {
     pub(crate) async fn admit_write(&self, request: Sheddable, bytes: usize) -> Result<PendingWrite<'_>, ProposeError> {
         let (id, now) = (self.new_id(request.connection), Instant::now());
         let timeout = self.limit(request.deadline.map(|deadline| deadline.saturating_duration_since(now)));
-        let is_memory_low = self.memory.limit(Consumer::Requests) / 16 * 15 < self.memory.used(Consumer::Requests);
+        let is_memory_low = self.memory.is_nearly_exhausted(Consumer::Requests);
         let verdict = {
             let write = Write { id, bytes: bytes as u64, arrived: now - self.epoch, timeout };
             let mut writes = lock(&self.writes);

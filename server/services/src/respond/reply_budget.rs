@@ -3,7 +3,11 @@
 //! A response stays in memory in full until its client has read it, and its size is known only once it is built, so it
 //! is charged as it grows. Several large responses growing together could fill the share and deadlock. Therefore, once
 //! a quarter of the share is in use, only one large response grows at a time.
+//!
+//! A response that waits holds what it has read so far, and that memory is limited too. Beyond that limit, a range read
+//! drops its result, waits for its turn with nothing in memory, and starts again.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -27,6 +31,8 @@ pub struct ReplyBudget {
     growing: Arc<Semaphore>,
     /// KiB that waiting responses have read and not yet charged.
     waiting: Arc<Semaphore>,
+    /// How many large responses have grown. It shows that the queue for `growing` moves.
+    progress: Arc<AtomicU64>,
     timeout: Duration,
 }
 
@@ -47,6 +53,8 @@ pub type SharedPermit = Arc<OnceLock<Charge>>;
 pub enum BudgetExhausted {
     /// Other responses hold the share.
     Busy,
+    /// Too many others are waiting. A read can [wait for its turn](ReplyBudget::wait_for_turn) and start again.
+    Crowded,
     /// It exceeds the limit for a single response, in bytes.
     TooLarge(usize),
 }
@@ -56,7 +64,13 @@ impl ReplyBudget {
     #[must_use]
     pub fn new(memory: MemoryBudget, timeout: Duration) -> Self {
         let waiting = Semaphore::new((memory.limit(Consumer::Responses) / 8).max(4 << 20) >> 10);
-        Self { memory, growing: Arc::new(Semaphore::new(1)), waiting: Arc::new(waiting), timeout }
+        Self {
+            memory,
+            growing: Arc::new(Semaphore::new(1)),
+            waiting: Arc::new(waiting),
+            progress: Arc::default(),
+            timeout,
+        }
     }
 
     /// The total bytes charged for all responses.
@@ -75,6 +89,22 @@ impl ReplyBudget {
     #[must_use]
     pub const fn permit(&self) -> ReplyPermit<'_> {
         ReplyPermit { budget: self, charge: None, growing: None }
+    }
+
+    /// Returns a permit that is never [`BudgetExhausted::Crowded`] out. Callers get theirs in the order of arrival.
+    ///
+    /// # Errors
+    /// No large response has grown for the timeout.
+    pub async fn wait_for_turn(&self) -> Result<ReplyPermit<'_>, BudgetExhausted> {
+        let mut turn = std::pin::pin!(Arc::clone(&self.growing).acquire_owned());
+        loop {
+            let progress = self.progress.load(Ordering::Relaxed);
+            match tokio::time::timeout(self.timeout, turn.as_mut()).await {
+                Ok(growing) => return Ok(ReplyPermit { budget: self, charge: None, growing: growing.ok() }),
+                Err(_) if progress == self.progress.load(Ordering::Relaxed) => return Err(BudgetExhausted::Busy),
+                Err(_) => {}
+            }
+        }
     }
 
     /// Builds the response to a read, charged for as long as its encoded form is held.
@@ -110,7 +140,7 @@ impl ReplyBudget {
                 "etcdserver: the response exceeds {limit} bytes; read it in pages (limit) or with RangeStream, or \
                  raise the member's --memory-budget"
             )),
-            (BudgetExhausted::Busy, None) => busy,
+            (BudgetExhausted::Busy | BudgetExhausted::Crowded, None) => busy,
         }
     }
 }
@@ -141,7 +171,7 @@ impl ReplyPermit<'_> {
         if mutated!(LargeResponseUncharged) {
             bytes = bytes.min(limit);
         }
-        if limit < bytes {
+        if limit < bytes && !charge.can_borrow() {
             return Err(BudgetExhausted::TooLarge(limit));
         }
         let additional = bytes - charge.bytes();
@@ -152,12 +182,20 @@ impl ReplyPermit<'_> {
             *growing = Arc::clone(&budget.growing).try_acquire_owned().ok();
             may_grow = growing.is_some();
         }
+        let on_grown = || budget.progress.fetch_add(u64::from(!is_small), Ordering::Relaxed);
         if may_grow && charge.try_grow(additional, priority) {
+            on_grown();
             return Ok(());
+        }
+        let failure =
+            if limit < bytes { BudgetExhausted::TooLarge(limit.max(charge.bytes())) } else { BudgetExhausted::Busy };
+        // No other response could release memory for this one.
+        if limit < bytes && may_grow && budget.held_bytes() == charge.bytes() {
+            return Err(failure);
         }
         // The response that holds `growing` may always wait, because all others are waiting for it.
         let uncharged = if growing.is_some() { 0 } else { u32::try_from(additional >> 10).unwrap_or(u32::MAX) };
-        let _waiting = budget.waiting.try_acquire_many(uncharged).map_err(|_| BudgetExhausted::Busy)?;
+        let _waiting = budget.waiting.try_acquire_many(uncharged).map_err(|_| BudgetExhausted::Crowded)?;
         let wait = async {
             if !may_grow {
                 *growing = Arc::clone(&budget.growing).acquire_owned().await.ok();
@@ -165,7 +203,9 @@ impl ReplyPermit<'_> {
             charge.grow(additional, priority).await;
         };
         // Boxed, so that the rare case does not make every read's future larger.
-        Box::pin(tokio::time::timeout(budget.timeout, wait)).await.map_err(|_| BudgetExhausted::Busy)
+        Box::pin(tokio::time::timeout(budget.timeout, wait)).await.map_err(|_| failure)?;
+        on_grown();
+        Ok(())
     }
 }
 
@@ -194,6 +234,21 @@ mod tests {
         assert_eq!(budget.permit().grow_to(SMALL_BYTES_MAX).await, Ok(()));
         drop(first);
         assert_eq!(budget.permit().grow_to(MIB).await, Ok(()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn read_waits_for_its_turn_for_as_long_as_the_queue_moves() {
+        for (client_seconds, expected) in [(5, Ok(())), (100, Err(BudgetExhausted::Busy))] {
+            let budget = budget();
+            let read = async |_| {
+                let mut permit = budget.wait_for_turn().await?;
+                permit.grow_to(7 * MIB).await?;
+                let _unsent = permit.into_charge();
+                tokio::time::sleep(Duration::from_secs(client_seconds)).await;
+                Ok(())
+            };
+            assert_eq!(futures_util::future::join_all((0..10).map(read)).await[9], expected);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -147,13 +147,13 @@ var pins = append([]pin{
 		Clients: []Client{{Library: Go, Route: OneMember, Work: Work{Kind: LockWait, Count: 1}}},
 	}},
 
-	{"load/many-lists", refused, job(limited(1, 4096), Work{Kind: Lists, Count: 1_000, Workers: 1_000, Bytes: 1_000_000})},
-	{"load/lists-in-512-mib", refused, job(limited(1, 512), Work{Kind: Lists, Count: 100, Workers: 100, Bytes: 500_000})},
-	{"load/large-read", refused, job(limited(1, 384), Work{Kind: Lists, Count: 1, Workers: 1, Bytes: 60_000_000})},
-	{"load/many-watch-streams", refused, job(limited(1, 384), Work{Kind: QuietWatch, Count: 3_000, OwnStreams: true})},
-	{"load/many-watchers", refused, job(limited(1, 1024), Work{Kind: QuietWatch, Count: 50_000})},
-	{"load/burst-of-puts", refused, job(limited(1, 4096), Work{Kind: Import, Count: 3_000, Workers: 3_000, Bytes: 100_000})},
-	{"load/closed-loop-in-512-mib", refused, Situation{
+	{"load/many-lists", "", job(limited(1, 4096), Work{Kind: Lists, Count: 1_000, Workers: 1_000, Bytes: 1_000_000})},
+	{"load/lists-in-512-mib", "", job(limited(1, 512), Work{Kind: Lists, Count: 100, Workers: 100, Bytes: 500_000})},
+	{"load/large-read", "", job(limited(1, 384), Work{Kind: Lists, Count: 1, Workers: 1, Bytes: 60_000_000})},
+	{"load/many-watch-streams", "", job(limited(1, 384), Work{Kind: QuietWatch, Count: 3_000, OwnStreams: true})},
+	{"load/many-watchers", "", job(limited(1, 1024), Work{Kind: QuietWatch, Count: 50_000})},
+	{"load/burst-of-puts", "", job(limited(1, 4096), Work{Kind: Import, Count: 3_000, Workers: 3_000, Bytes: 100_000})},
+	{"load/closed-loop-in-512-mib", "", Situation{
 		Cluster: limited(1, 512), Load: 5 * second, Spells: []Spell{{Length: 5 * second, Fault: SlowDisks, Fsync: 10 * ms}},
 		Clients: []Client{{Library: Go, Work: Work{Kind: Import, Count: 4_000, Workers: 1_000, Bytes: 20_000}}},
 	}},
