@@ -20,6 +20,7 @@ mod reclaim;
 mod removal;
 #[cfg(target_os = "linux")]
 mod sick;
+#[cfg(target_os = "linux")]
 mod sick_watches;
 mod slow_requests;
 mod snapshot;
