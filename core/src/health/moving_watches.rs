@@ -12,24 +12,24 @@
 //!
 //! - A member's *staleness* is the time since it last had every committed revision. It moves watches only while that is
 //!   at most `MOVE_WINDOW`. Afterwards they stay, as on etcd.
-//! - A compaction of a revision that is younger than `HORIZON` waits for each peer, until the peer has that revision,
-//!   is too stale to move watches, or has been disconnected for that long. It does not wait for one that is only slow.
+//! - Each member *holds* a compaction of a revision that is younger than `HORIZON`, and polls its peers. The compaction
+//!   succeeds, and reads see it. But its rows stay, and watchers can still read them. The hold ends once every peer
+//!   has that revision or is too stale to move watches, or once the revision has become older than `HORIZON`.
 //!
-//! Kubernetes and periodic auto-compaction keep minutes of history, so they never wait. A compaction of the latest
-//! revision costs one poll of each peer, and waits for longer only in the first seconds of a fault.
+//! A client cannot tell a held compaction from one that the member has not applied yet, which it can meet on etcd too.
+//! Kubernetes and periodic auto-compaction keep minutes of history, so their compactions are never held.
 //!
 //! # Invariants
 //!
-//! - A compaction waits for at most `MOVE_WINDOW`, which is less than etcdctl's timeout of 5 s. A peer that lacks
-//!   its revision has stalled before it arrived, and normally moves its watches in less time.
-//! - No watch moves while a peer runs etcd, whose compactions do not wait.
+//! - A hold delays no request, except a physical compaction and a watch that starts at a compacted revision.
+//! - A hold lasts for at most `HORIZON`.
+//! - No watch moves while a peer runs etcd, which holds nothing.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use super::condition::HUNG_AFTER;
-use super::{Cause, Report, Response};
+use super::{Report, Response};
 use crate::ids::MemberId;
 
 /// In election timeouts. It covers the longest probe timeout, which is three, and the ticks that confirm a stall.
@@ -54,6 +54,26 @@ pub struct Peer {
     pub id: MemberId,
     pub is_connected: bool,
     pub runs_etcd: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Timeouts {
+    /// The longest hold.
+    pub hold: Duration,
+    /// A hold that has lasted for this long is due to a fault, because healthy peers confirm sooner.
+    pub confirmation: Duration,
+    /// How long a client needs to reopen its watch.
+    pub reopen: Duration,
+    moving: Duration,
+}
+
+impl Timeouts {
+    /// The longest hold of a physical compaction, which responds only after its sweep. Half of its timeout is left for
+    /// the sweep. Without one, the hold still ends before a tool's usual timeout of 5 s.
+    #[must_use]
+    pub fn physical_hold(&self, request_timeout: Option<Duration>) -> Duration {
+        request_timeout.map_or(self.moving, |timeout| self.hold.min(timeout / 2))
+    }
 }
 
 #[derive(Debug, Default)]
@@ -119,8 +139,6 @@ impl MovingWatches {
         match response {
             // It has every committed revision, so a later one does not exist yet.
             Response::Report(Report { can_read: true, .. }) => true,
-            // It is only slow. It still applies entries, and so keeps its watches.
-            Response::Report(report) if !self.may_stall(&report) => true,
             Response::Report(Report { position: Some(position), .. }) => {
                 let has_stopped_moving = (MOVE_WINDOW + REOPEN_TIME) * self.election <= position.staleness;
                 has_stopped_moving || can_resume(position.revision, revision)
@@ -131,15 +149,14 @@ impl MovingWatches {
         }
     }
 
-    fn may_stall(&self, report: &Report) -> bool {
-        report.cause == Some(Cause::Link) || HUNG_AFTER * self.election <= report.wal.max(report.store)
-    }
-
-    /// The longest wait of a compaction, from its arrival. One with a shorter timeout fails rather than overtake a
-    /// watch, because a compaction can be repeated, whereas a canceled watch has lost its events.
     #[must_use]
-    pub fn compaction_wait_max(&self) -> Duration {
-        MOVE_WINDOW * self.election
+    pub fn timeouts(&self) -> Timeouts {
+        Timeouts {
+            hold: HORIZON * self.election,
+            confirmation: self.election / 2,
+            reopen: REOPEN_TIME * self.election,
+            moving: MOVE_WINDOW * self.election,
+        }
     }
 }
 
@@ -166,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_compaction_of_recent_revisions_waits() {
+    fn only_a_compaction_of_recent_revisions_is_held() {
         let mut watches = MovingWatches::new(seconds(1));
         run(&mut watches, 0..=20, PEER);
         assert_eq!([131, 132].map(|revision| watches.peers_at_risk(revision).len()), [0, 1]);
@@ -174,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn compaction_does_not_wait_for_a_peer_that_has_long_been_gone() {
+    fn compaction_is_not_held_for_a_peer_that_has_long_been_gone() {
         let mut watches = MovingWatches::new(seconds(1));
         run(&mut watches, 0..=10, PEER);
         run(&mut watches, 11..=16, Peer { is_connected: false, ..PEER });
@@ -188,12 +205,19 @@ mod tests {
         let watches = MovingWatches::new(seconds(1));
         let is_safe = |revision, staleness| {
             let position = Some(Position { revision, staleness: seconds(staleness) });
-            watches.is_safe(100, Response::Report(Report { position, store: seconds(3), ..Report::default() }))
+            watches.is_safe(100, Response::Report(Report { position, ..Report::default() }))
         };
         assert_eq!([is_safe(99, 0), is_safe(98, 4), is_safe(98, 5)], [true, false, true]);
         let position = Some(Position { revision: 1, staleness: seconds(0) });
         assert!(watches.is_safe(100, Response::Report(Report { can_read: true, position, ..Report::default() })));
         assert_eq!([Response::Down, Response::Silent].map(|response| watches.is_safe(100, response)), [true, false]);
+    }
+
+    #[test]
+    fn physical_compaction_keeps_half_of_its_timeout_for_the_sweep() {
+        let timeouts = MovingWatches::new(seconds(1)).timeouts();
+        let holds = [Some(seconds(2)), Some(seconds(60)), None].map(|timeout| timeouts.physical_hold(timeout));
+        assert_eq!(holds, [1, 7, 4].map(seconds));
     }
 
     #[test]

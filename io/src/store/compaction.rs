@@ -6,6 +6,9 @@
 //! holds the *epoch* in which it started, and a sweep waits for earlier epochs, up to a timeout. A reader that is
 //! overtaken finds `swept` above its revision.
 //!
+//! A compaction can also be *held*, for [watches that move here](detcd_core::health::moving_watches). Until it is
+//! released, its sweep does not start, and watchers can still read the history that it removes.
+//!
 //! [`crate::workers::compact`] runs the sweeps, one at a time and in order.
 
 use std::collections::VecDeque;
@@ -21,6 +24,7 @@ use super::Store;
 use super::backend::Backend;
 use super::buckets::{self, Bucket, RevisionKey};
 use super::hash::KeysHash;
+use crate::clock::Instant;
 use crate::fault::Fault;
 
 /// How long a sweep waits for readers that started before its compaction. Slower readers get a "compacted" error.
@@ -62,10 +66,21 @@ pub struct SweepTask {
     pub hashed_from: Option<i64>,
 }
 
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Holding {
+    /// Compactions are released as they are applied.
+    Off,
+    Idle,
+    Since(Instant),
+}
+
 /// The compaction state, protected by the store's lock.
 #[derive(Debug)]
 pub(super) struct Compactions {
     compacted: i64,
+    /// The newest compaction that is not held. It lies between `swept` and `compacted`.
+    released: i64,
+    holding: Holding,
     swept: i64,
     current: Pin,
     queue: VecDeque<Sweep>,
@@ -81,7 +96,15 @@ impl Compactions {
         if finished < scheduled {
             queue.push_back(Sweep { revision: scheduled, hashed_from: None, readers: Vec::new(), waiters: Vec::new() });
         }
-        Self { compacted, swept: compacted, current: Pin::default(), queue, hashes: VecDeque::new() }
+        Self {
+            compacted,
+            released: compacted,
+            holding: Holding::Off,
+            swept: compacted,
+            current: Pin::default(),
+            queue,
+            hashes: VecDeque::new(),
+        }
     }
 
     /// Injected bug: hashes the rows that remain after an interrupted sweep.
@@ -94,6 +117,10 @@ impl Compactions {
 
     pub(super) const fn compacted(&self) -> i64 {
         self.compacted
+    }
+
+    pub(super) const fn released(&self) -> i64 {
+        self.released
     }
 
     pub(super) const fn swept(&self) -> i64 {
@@ -113,6 +140,9 @@ impl Compactions {
     /// Inherits the readers, hashes and sweep waiters of the store that this one replaces.
     pub(super) fn inherit_from(&mut self, previous: &mut Self) {
         (self.current, self.hashes) = (std::mem::take(&mut previous.current), std::mem::take(&mut previous.hashes));
+        if previous.holding != Holding::Off {
+            self.holding = Holding::Idle;
+        }
         if let Some(sweep) = self.queue.back_mut() {
             sweep.waiters.extend(previous.queue.drain(..).flat_map(|sweep| sweep.waiters));
         }
@@ -124,6 +154,11 @@ impl Compactions {
         let epoch = std::mem::take(&mut self.current).epoch;
         let readers = Arc::downgrade(&epoch);
         let previous = std::mem::replace(&mut self.compacted, revision);
+        match self.holding {
+            Holding::Off => self.released = revision,
+            Holding::Idle => self.holding = Holding::Since(Instant::now()),
+            Holding::Since(_) => {}
+        }
         let is_full = self.queue.len() >= SWEEPS_MAX;
         match self.queue.back_mut() {
             Some(last) if is_full => {
@@ -152,6 +187,73 @@ impl<B: Backend> Store<B> {
     #[must_use]
     pub fn swept(&self) -> i64 {
         self.read().compactions.swept()
+    }
+
+    /// The revision of the newest compaction that is not held, or -1. Watchers can read the history from there on.
+    #[must_use]
+    pub fn compacted_for_watchers(&self) -> i64 {
+        self.read().compactions.released
+    }
+
+    /// Holds every later compaction until [`Self::release_compaction`] is called for it.
+    pub fn start_holding_compactions(&self) {
+        let compactions = &mut self.write().compactions;
+        assert_eq!(compactions.holding, Holding::Off, "only one task holds compactions");
+        compactions.holding = Holding::Idle;
+    }
+
+    /// Releases all compactions, now and from now on.
+    pub fn stop_holding_compactions(&self) {
+        self.write().compactions.holding = Holding::Off;
+        self.release_compaction(self.compacted());
+    }
+
+    /// Waits until a compaction is held, and returns the revision of the newest one.
+    pub async fn held_compaction(&self) -> i64 {
+        self.wait_for_compactions(|compactions| compactions.released < compactions.compacted).await;
+        self.compacted()
+    }
+
+    /// When the current hold began, if there is one.
+    #[must_use]
+    pub fn compaction_held_since(&self) -> Option<Instant> {
+        match self.read().compactions.holding {
+            Holding::Since(since) => Some(since),
+            Holding::Off | Holding::Idle => None,
+        }
+    }
+
+    /// Releases the applied compaction at `revision`, and all earlier ones.
+    pub fn release_compaction(&self, revision: i64) {
+        {
+            let compactions = &mut self.write().compactions;
+            assert!(revision <= compactions.compacted, "only an applied compaction can be released");
+            if revision <= compactions.released {
+                return;
+            }
+            compactions.released = revision;
+            if compactions.holding != Holding::Off {
+                let has_more = revision < compactions.compacted;
+                compactions.holding = if has_more { Holding::Since(Instant::now()) } else { Holding::Idle };
+            }
+        }
+        self.shared.compactor_work.notify_one();
+        self.shared.holds_changed.notify_waiters();
+    }
+
+    /// Waits until the applied compaction at `revision` is released.
+    pub async fn compaction_released(&self, revision: i64) {
+        self.wait_for_compactions(|compactions| revision <= compactions.released).await;
+    }
+
+    async fn wait_for_compactions(&self, condition: impl Fn(&Compactions) -> bool) {
+        loop {
+            let changed = self.shared.holds_changed.notified();
+            if condition(&self.read().compactions) {
+                return;
+            }
+            changed.await;
+        }
     }
 
     /// The hash that the compaction at exactly `revision` computed, if it is still retained. Hashes do not survive a
@@ -185,14 +287,11 @@ impl<B: Backend> Store<B> {
         self.shared.compactor_work.notified().await;
     }
 
-    /// The next sweep to run.
+    /// The next sweep to run, unless its compaction is held.
     pub(crate) fn next_sweep(&self) -> Option<SweepTask> {
-        let state = self.read();
-        state
-            .compactions
-            .queue
-            .front()
-            .map(|sweep| SweepTask { revision: sweep.revision, hashed_from: sweep.hashed_from })
+        let compactions = &self.read().compactions;
+        let sweep = compactions.queue.front().filter(|sweep| sweep.revision <= compactions.released)?;
+        Some(SweepTask { revision: sweep.revision, hashed_from: sweep.hashed_from })
     }
 
     /// Whether any reader that started before the next sweep's compaction is still active.
@@ -207,7 +306,7 @@ impl<B: Backend> Store<B> {
         let compactions = &mut self.write().compactions;
         let is_next = compactions.queue.front().is_some_and(|sweep| sweep.revision == revision);
         assert!(
-            is_next && compactions.swept <= revision && revision <= compactions.compacted,
+            is_next && compactions.swept <= revision && revision <= compactions.released,
             "sweeps must run in order"
         );
         compactions.swept = revision;
@@ -275,5 +374,37 @@ impl Drop for SweepWaiters {
         for waiter in self.waiters.drain(..) {
             let _ = waiter.send(());
         }
+    }
+}
+
+#[cfg(test)]
+#[cfg(not(madsim))]
+mod tests {
+    use detcd_core::apply::Write;
+    use detcd_core::ids::{Index, Term};
+
+    use super::*;
+    use crate::store::leases::LeaseSettings;
+    use crate::store::memory::MemoryBackend;
+
+    #[tokio::test]
+    async fn held_compaction_rejects_reads_but_is_not_swept_or_shown_to_watchers() {
+        let settings = LeaseSettings::new(Duration::from_millis(100), 10);
+        let store = Store::load(MemoryBackend::default(), settings).await.unwrap();
+        let compact =
+            |revision| store.apply_writes(vec![Write::Compacted(revision)], &[], Index(revision as u64), Term(1));
+        let state = || (store.compacted(), store.compacted_for_watchers(), store.next_sweep().map(|due| due.revision));
+
+        store.start_holding_compactions();
+        compact(5);
+        compact(7);
+        assert_eq!((store.held_compaction().await, state()), (7, (7, -1, None)));
+        store.release_compaction(5);
+        assert_eq!(state(), (7, 5, Some(5)));
+        assert!(store.compaction_held_since().is_some());
+
+        store.stop_holding_compactions();
+        compact(9);
+        assert_eq!((store.compaction_held_since(), state()), (None, (9, 9, Some(5))));
     }
 }

@@ -118,7 +118,7 @@ impl<B: Backend> HistoryRead<B> {
         let step = ChunkSize { rows: self.size.rows, bytes: limits::WATCH_STEP_BYTES };
         let history = self.store.changes(self.cursor, Revision::end_of(self.upto), step)?;
         // A concurrent compaction may have removed rows from this step.
-        if self.from < self.store.compacted() {
+        if self.from < self.store.compacted_for_watchers() {
             return Ok(Step::Compacted);
         }
         for (revision, change) in history.rows {
@@ -164,7 +164,7 @@ fn read_row(key: &[u8], value: &[u8]) -> Result<(Revision, EventKind, KeyValue),
 impl<B: Backend> Store<B> {
     /// Reads rows from `first` to `last`, which must be visible, stopping at the row that reaches `size`.
     ///
-    /// A compaction may remove rows meanwhile, so the caller checks [`Self::compacted`] afterwards.
+    /// A compaction may remove rows meanwhile, so the caller checks [`Self::compacted_for_watchers`] afterwards.
     ///
     /// # Errors
     /// The backend failed or contains an invalid row.
@@ -216,7 +216,7 @@ impl<B: Backend> Store<B> {
         }
         let previous = {
             let state = self.read();
-            if revision < state.compactions.compacted() {
+            if revision < state.compactions.released() {
                 return Ok(None);
             }
             let mut previous = match change.previous {
@@ -242,7 +242,7 @@ impl<B: Backend> Store<B> {
         match self.shared.backend.get(Bucket::Key, RevisionKey::put(previous).as_slice())? {
             Some(bytes) => buckets::decode_key_value(bytes).map(Some).map_err(|error| corrupt(error.to_string())),
             // Compacted since the check above.
-            None if revision < self.compacted() => Ok(None),
+            None if revision < self.compacted_for_watchers() => Ok(None),
             None => Err(corrupt("present in the key index but missing from the store".to_owned())),
         }
     }

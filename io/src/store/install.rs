@@ -77,6 +77,7 @@ impl<B: Backend> Store<B> {
         self.swap_state(&next);
         self.record_size(next.size());
         installation.set_in_progress(false);
+        self.shared.holds_changed.notify_waiters();
         self.notify_watchers();
     }
 

@@ -167,6 +167,7 @@ impl<B: Backend> Store<B> {
                 is_partial: scan.has_skipped,
                 state: RwLock::new(state),
                 compactor_work: Notify::new(),
+                holds_changed: Notify::new(),
                 lessor: LessorState::new(lease_settings),
                 tokens: super::tokens::Tokens::default(),
                 installation: super::install::Installation::default(),

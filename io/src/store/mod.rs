@@ -103,6 +103,8 @@ struct Shared<B> {
     is_partial: bool,
     /// Notified when a compaction is applied, and when a checkpoint of the index is due.
     compactor_work: Notify,
+    /// Notified when a compaction is held or released.
+    holds_changed: Notify,
     lessor: LessorState,
     tokens: Tokens,
     installation: install::Installation<B>,
@@ -279,6 +281,7 @@ impl<B: Backend> Store<B> {
         for write in writes {
             if matches!(write, Write::Compacted(_)) {
                 self.shared.compactor_work.notify_one();
+                self.shared.holds_changed.notify_waiters();
             }
             self.shared.lessor.on_write(&mut state.leases, &write, term);
             if let Write::Auth(write) = &write {

@@ -35,9 +35,7 @@ pub fn check(history: &History, quiet: &QuietPeriod) -> Result<(), Violation> {
     for operation in quiet.operations(history) {
         let has_response = matches!(operation.outcome, Outcome::Success(_) | Outcome::Rejected(..));
         // A physical compaction waits until the last row is removed.
-        // Any compaction of recent revisions waits for a slow follower's response to its poll.
-        let waits_by_design = matches!(&operation.request,
-            KvRequest::Compact(request) if request.physical || quiet.slow_member.is_some());
+        let waits_by_design = matches!(&operation.request, KvRequest::Compact(request) if request.physical);
         if has_response && !waits_by_design && BUDGET < operation.latency {
             let message = format!("operation {} took {:?} without any fault", operation.invoked, operation.latency);
             return Err(Violation::new(Invariant::Latency, message).with_operation(operation.invoked));

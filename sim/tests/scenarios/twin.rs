@@ -95,6 +95,14 @@ fn quiet_watch_resumes_after_a_stalled_member_has_ended_it() {
 }
 
 #[test]
+fn compaction_does_not_overtake_the_watches_that_leave_a_hung_disk_under_load() {
+    let mut clients = vec![client(GO, None, Work::QuietWatch); 6];
+    clients.push(client(GO, Some(0), Work::Writes { per_second: 800, value_bytes: 100 }));
+    let hang = spell(2_000, 6_000, slow_disk(1, 6_000));
+    assert_no_harm(&Situation { compaction_millis: Some(300), ..three_members(9_000, &[hang], &clients) });
+}
+
+#[test]
 fn compaction_does_not_overtake_the_watches_that_leave_a_stalled_member() {
     let watchers = [client(GO, None, Work::QuietWatch); 4];
     for (start_millis, compaction_millis) in [(2_000, 300), (1_500, 2_000)] {

@@ -16,6 +16,8 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::{sleep, timeout};
 
+use super::moving_watches;
+use super::poll::poll;
 use crate::context::ServerContext;
 use crate::lease::Leases;
 use crate::read_index::LEADER_POLL;
@@ -29,6 +31,7 @@ pub async fn run<B: Backend>(member: ServerContext<B>) {
         biased;
         () = member.driver().shutting_down() => {}
         () = monitor(&member) => {}
+        () = moving_watches::hold_compactions(&member) => {}
     }
 }
 
@@ -109,11 +112,6 @@ async fn probe<B: Backend>(member: &ServerContext<B>) {
     }
 }
 
-pub(super) async fn poll<B: Backend>(member: &ServerContext<B>, id: MemberId, padding: usize) -> (MemberId, Response) {
-    let urls = member.store().membership().get(id).map(|peer| peer.peer_urls.clone()).unwrap_or_default();
-    (id, member.forward().health(urls, padding).await.unwrap_or(Response::Silent))
-}
-
 async fn test_link<B: Backend>(member: &ServerContext<B>, id: MemberId) -> bool {
     let result = timeout(2 * member.limits().election_timeout(), poll(member, id, LINK_TEST_BYTES)).await;
     result.is_ok_and(|(_, response)| response != Response::Silent)
@@ -135,7 +133,7 @@ pub async fn report<B: Backend>(member: &ServerContext<B>) -> Report {
             wal: vitals.wal.worst,
             store: vitals.store.worst,
             cause,
-            // A member that is exempt moves no watches, so no compaction needs to wait for it.
+            // A member that is exempt moves no watches, so no compaction is held for it.
             position: position.filter(|_| !vitals.is_exempt),
         },
         _ => Report { can_read: false, is_busy: true, wal: Duration::MAX, store: Duration::MAX, cause, position },

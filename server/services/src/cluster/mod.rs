@@ -5,4 +5,5 @@ pub mod election;
 pub mod health;
 pub mod membership;
 pub(crate) mod moving_watches;
+mod poll;
 pub mod publish;

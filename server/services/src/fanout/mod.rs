@@ -383,7 +383,7 @@ impl<B: Backend> Fanout<B> {
 
     fn create(&mut self, stream: StreamId, create: Result<Create, WatchRefusal>, outbox: &Outbox, credit: Credit) {
         // Read in this order, so that the compacted revision is never above the watcher's starting point.
-        let compacted = self.store.compacted();
+        let compacted = self.store.compacted_for_watchers();
         let revision = self.store.current();
         let key_bytes = create.as_ref().map_or(0, |create| create.key.len() + create.range_end.len());
         let charge = self.driver.memory().try_charge(Consumer::Watchers, WATCHER_BYTES + key_bytes);
@@ -488,7 +488,8 @@ impl<B: Backend> Fanout<B> {
 
     /// Performs one catch-up step for unsynced watchers.
     fn catch_up(&mut self) -> Result<(), Fault> {
-        self.watchers.on_compacted(self.store.compacted(), &mut offer(&self.streams, self.driver.memory()));
+        self.watchers
+            .on_compacted(self.store.compacted_for_watchers(), &mut offer(&self.streams, self.driver.memory()));
         let allowed = self.chunk_size();
         let (mut reading, size) = match self.steps.reading.take() {
             Some((reading, size)) if size.bytes <= allowed.bytes => (reading, size),
@@ -518,7 +519,7 @@ impl<B: Backend> Fanout<B> {
         let step = ChunkSize { rows: self.settings.limits.chunk.rows, bytes: limits::WATCH_STEP_BYTES };
         let read = self.store.changes(next, Revision::end_of(scan.revision()), step)?;
         // The next catch-up cancels the watchers that needed it.
-        if scan.revision() < self.store.compacted() {
+        if scan.revision() < self.store.compacted_for_watchers() {
             return Ok(());
         }
         read.rows.iter().for_each(|(at, change)| self.watchers.scan_large(&mut scan, *at, change));

@@ -112,7 +112,7 @@ impl QueuedEvents {
             Self::Stored(stored) => {
                 let read = reader.store.changes(stored.first, stored.last, reader.step)?;
                 // Checked after the read, because a compaction may have removed rows while it ran.
-                if stored.first.main < reader.store.compacted() {
+                if stored.first.main < reader.store.compacted_for_watchers() {
                     return Ok(Walk::Compacted);
                 }
                 for (at, change) in &read.rows {

@@ -33,6 +33,7 @@ use crate::reply::{Ranges, ReplyBuilder, range_response};
 use crate::request::caller::Caller;
 use crate::request::shedder::LargeRead;
 use crate::request::timeline::Phase;
+use crate::request::timeout;
 use crate::respond::chunked_reply::AcceptsChunks;
 use crate::respond::encoded::key_value;
 use crate::respond::reply_budget::{ReplyPermit, SharedPermit};
@@ -297,12 +298,13 @@ impl<B: Backend> Kv for KvService<B> {
     ) -> Result<Response<pb::CompactionResponse>, Status> {
         let caller = self.member.admit(&request).await?;
         let arrived = Instant::now();
+        let timeout = request.metadata().get(timeout::HEADER).and_then(|value| timeout::parse(value.to_str().ok()?));
         let request = request.into_inner();
         let admin = Authorizer::new(&self.member).require_admin(caller).await?;
-        moving_watches::wait_before_compaction(&self.member, request.revision, arrived).await;
         let applied = Proposer::new(&self.member).propose(admin.caller(), Field::Compaction, &request).await?;
         // A request for an already compacted revision waits too, because its caller expects the rows to be deleted.
         if request.physical && matches!(applied.reply, Ok(_) | Err(Rejected::Compacted)) {
+            moving_watches::limit_hold(&self.member, arrived, timeout).await;
             self.member.store().compactions_done().await;
             let flushed = self.member.driver().flush().await;
             flushed.map_err(|reason| status::status(status::propose_error(reason)))?;

@@ -20,6 +20,7 @@ use tokio_stream::Stream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::auth::Authorizer;
+use crate::cluster::moving_watches;
 use crate::context::{ServerContext, respond};
 use crate::fanout::handle::{FanoutStopped, WatchStreamHandle};
 use crate::request::caller::Caller;
@@ -114,9 +115,9 @@ async fn read_requests<B: Backend>(
                 {
                     return handle.outbox.end(Refused::Stopped.into());
                 }
-                handle
-                    .create(Authorizer::new(&member).check_watch_permission(&caller, decode_create(&request)).await)
-                    .await
+                let create = Authorizer::new(&member).check_watch_permission(&caller, decode_create(&request)).await;
+                moving_watches::wait_before_watching(&member, request.start_revision).await;
+                handle.create(create).await
             }
             Some(RequestUnion::CancelRequest(request)) => handle.cancel(request.watch_id).await,
             Some(RequestUnion::ProgressRequest(_)) => handle.progress().await,

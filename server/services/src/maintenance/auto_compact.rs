@@ -11,7 +11,6 @@ use detcd_io::mutants::mutated;
 use detcd_io::store::backend::Backend;
 use detcd_proto::etcdserverpb as pb;
 
-use crate::cluster::moving_watches;
 use crate::context::ServerContext;
 use crate::proposals::Proposer;
 use crate::request::caller::Caller;
@@ -38,7 +37,6 @@ pub async fn run<B: Backend>(member: ServerContext<B>, retention: Retention) {
             revision = current;
         }
         tracing::info!(revision, ?retention, "starting auto compaction");
-        moving_watches::wait_before_compaction(&member, revision, Instant::now()).await;
         let request = pb::CompactionRequest { revision, physical: false };
         match Proposer::new(&member)
             .propose(&Caller::MEMBER, Field::Compaction, &request)

@@ -81,7 +81,7 @@ impl<B: Backend> Frames<B> {
                 WriteStatus::More => break,
                 WriteStatus::Done => {}
                 WriteStatus::Compacted => {
-                    let compact_revision = self.member.store().compacted();
+                    let compact_revision = self.member.store().compacted_for_watchers();
                     write_head(&WatchResponse { compact_revision, ..self.cancel(id, 0) }, 0, out);
                 }
                 WriteStatus::TooLarge => {

@@ -76,7 +76,8 @@ func (r *run) acknowledgeBusy(version int64) {
 func (r *run) compactPeriodically() {
 	var revision int64
 	for at := time.Duration(0); r.Compaction > 0 && at < r.Load && r.sleepUntil(at); at += r.Compaction {
-		ctx, cancel := context.WithTimeout(r.ctx, r.Compaction)
+		// With a short timeout, the slower server would never be compacted, and none of its watches could be canceled.
+		ctx, cancel := context.WithTimeout(r.ctx, max(r.Compaction, 5*second))
 		previous := revision
 		if response, err := r.operator.Get(ctx, quietKey); err == nil {
 			revision = response.Header.Revision
