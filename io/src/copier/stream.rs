@@ -1,16 +1,18 @@
-//! A snapshot that is encoded while a peer reads it, and ahead of the peer into a file if the peer is slow.
+//! A snapshot that is encoded while it is read, and ahead of a slow reader into a file.
 //!
 //! Invariant: the reader gets each encoded byte once and in order, or an error. The file is a queue, and the reader
 //! takes bytes from the encoder only while that queue is empty.
 
+use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use super::{Format, create_unlinked, read};
+use super::Format;
 use crate::clock::Instant;
-use crate::disk::{Disk, File};
+use crate::disk::{Access, Disk, File};
 use crate::fault::Fault;
+use crate::pacing::Pace;
 use crate::store::backend::Frozen;
 use crate::store::export_stream::ExportStream;
 use crate::store::online_copy::ChunkLimits;
@@ -28,6 +30,7 @@ pub(super) struct Stream<R, F> {
     encoded_bytes: u64,
     /// When the next chunk is spilled.
     pub(super) spill_at: Instant,
+    pub(super) spill_pace: Option<Pace>,
     file: Option<F>,
     /// The unread part of the file.
     queued: std::ops::Range<u64>,
@@ -35,7 +38,7 @@ pub(super) struct Stream<R, F> {
 
 impl<R: Frozen, F: File> Stream<R, F> {
     pub(super) const fn new(encoder: Encoder<R>, spill_at: Instant) -> Self {
-        Self { encoder, encoded_bytes: 0, spill_at, file: None, queued: 0..0 }
+        Self { encoder, encoded_bytes: 0, spill_at, spill_pace: None, file: None, queued: 0..0 }
     }
 
     pub(super) const fn format(&self) -> Format {
@@ -94,8 +97,8 @@ impl<R: Frozen, F: File> Stream<R, F> {
         let file = match &mut self.file {
             Some(file) => file,
             absent => {
-                tracing::info!("a peer reads the snapshot slowly; buffering the rest on disk");
-                absent.insert(create_unlinked(disk, path.clone()).await?.0)
+                tracing::info!("a snapshot is read slowly; buffering the rest on disk");
+                absent.insert(create_unlinked(disk, &path).await?)
             }
         };
         file.write_all_at(&data, self.queued.end).await.map_err(Fault::disk("write", &path))?;
@@ -103,4 +106,25 @@ impl<R: Frozen, F: File> Stream<R, F> {
         self.queued.end += data.len() as u64;
         Ok(())
     }
+}
+
+/// Creates an unlinked file, which disappears when the process exits.
+async fn create_unlinked<D: Disk>(disk: &D, path: &Path) -> Result<D::File, Fault> {
+    let file = disk.open(path, Access::WriteOrCreate).await.map_err(Fault::disk("create", path))?;
+    disk.remove_file(path).await.map_err(Fault::disk("remove", path))?;
+    file.set_size(0).await.map_err(Fault::disk("truncate", path))?;
+    Ok(file)
+}
+
+async fn read<F: File>(file: &F, offset: u64, bytes: usize) -> io::Result<Bytes> {
+    let mut buffer = vec![0; bytes];
+    let mut filled = 0;
+    while filled < bytes {
+        match file.read_at(&mut buffer[filled..], offset + filled as u64).await? {
+            0 => break,
+            count => filled += count,
+        }
+    }
+    buffer.truncate(filled);
+    Ok(buffer.into())
 }

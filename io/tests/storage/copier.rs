@@ -42,8 +42,7 @@ async fn copy_waits_until_a_slot_is_freed() {
     assert!(!next.is_finished(), "no slot is free yet");
     drop(held.pop());
     let copy = next.await.expect("no panic").expect("a slot was freed");
-    let size = usize::try_from(copy.size_bytes()).expect("a small file");
-    assert_eq!(copy.read(0, size + 1).await.expect("read copy").len(), size);
+    assert_eq!(copy.read(1).await.expect("read copy").len(), 1);
 }
 
 #[tokio::test]
@@ -91,7 +90,7 @@ async fn cancelled_read_does_not_stop_the_copier() {
     tokio::spawn(copier.run());
     let copy = handle.create().await.expect("a slot is free");
     {
-        let mut read = Box::pin(copy.read(0, 1));
+        let mut read = Box::pin(copy.read(1));
         tokio::select! {
             biased;
             _ = &mut read => panic!("the first poll must be pending"),
@@ -143,7 +142,7 @@ async fn start_large_copier() -> (CopierHandle, MemoryDisk) {
 async fn read_to_end(copy: &StoreCopy) -> Result<Vec<u8>, CopyError> {
     let mut bytes = Vec::new();
     loop {
-        match copy.read(bytes.len() as u64, 5_000).await? {
+        match copy.read(5_000).await? {
             chunk if chunk.is_empty() => return Ok(bytes),
             chunk => bytes.extend(chunk),
         }
@@ -151,12 +150,12 @@ async fn read_to_end(copy: &StoreCopy) -> Result<Vec<u8>, CopyError> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stream_matches_file_copy_without_using_disk() {
+async fn copy_for_a_client_or_a_peer_needs_no_sync() {
     let (handle, disk) = start_large_copier().await;
-    let stream = handle.stream(Format::Bbolt).await.expect("a stream");
-    let streamed = read_to_end(&stream).await.expect("read stream");
+    let stream = handle.stream(Format::Bbolt).await.expect("a peer's copy");
+    let streamed = read_to_end(&stream).await.expect("read it");
+    assert!(streamed == read_to_end(&handle.create().await.expect("a client's copy")).await.expect("read it"));
     assert_eq!((streamed.len() as u64, disk.syncs()), (stream.size_bytes(), 0));
-    assert!(streamed == read_to_end(&handle.create().await.expect("a file")).await.expect("read file"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -165,7 +164,7 @@ async fn slow_stream_reader_continues_from_a_file() {
     for format in [Format::Bbolt, Format::Rows] {
         let expected = read_to_end(&handle.stream(format).await.expect("a stream")).await.expect("read stream");
         let (copy, syncs, mut bytes) = (handle.stream(format).await.expect("a stream"), disk.syncs(), Vec::new());
-        while let chunk @ [_, ..] = &copy.read(bytes.len() as u64, 5_000).await.expect("read slowly")[..] {
+        while let chunk @ [_, ..] = &copy.read(5_000).await.expect("read slowly")[..] {
             bytes.extend_from_slice(chunk);
             tokio::time::sleep(Duration::from_secs(1)).await;
         }

@@ -78,7 +78,7 @@ impl StoreSource for SimStoreSource {
 }
 
 async fn send(copy: StoreCopy, sender: mpsc::Sender<Bytes>) {
-    while let Ok(chunk) = copy.read(0, CHUNK_BYTES).await {
+    while let Ok(chunk) = copy.read(CHUNK_BYTES).await {
         if chunk.is_empty() || sender.send(chunk).await.is_err() {
             return;
         }

@@ -38,8 +38,12 @@ impl Backup {
         leader.driver().flush().await.map_err(|_| failed("the leader has stopped"))?;
         let copy = leader.maintenance().copier.create().await.map_err(failed)?;
         let mut file = NamedTempFile::new_in(directory).map_err(failed)?;
-        for offset in (0..copy.size_bytes()).step_by(CHUNK_BYTES) {
-            file.write_all(&copy.read(offset, CHUNK_BYTES).await.map_err(failed)?).map_err(failed)?;
+        loop {
+            let bytes = copy.read(CHUNK_BYTES).await.map_err(failed)?;
+            if bytes.is_empty() {
+                break;
+            }
+            file.write_all(&bytes).map_err(failed)?;
         }
         let cluster = leader.identity().cluster;
         let membership = leader.store().membership();

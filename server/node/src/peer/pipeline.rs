@@ -195,7 +195,7 @@ async fn feed(
         if chunks.send(next).await.is_err() || has_failed {
             return offset;
         }
-        next = store_copy.read(offset, READ_BYTES).await.map_err(io::Error::other);
+        next = store_copy.read(READ_BYTES).await.map_err(io::Error::other);
         let is_short = store_copy.format() == Format::Bbolt && offset < store_copy.size_bytes();
         if is_short && next.as_ref().is_ok_and(Bytes::is_empty) {
             next = Err(io::ErrorKind::UnexpectedEof.into());

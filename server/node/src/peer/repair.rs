@@ -256,8 +256,7 @@ async fn is_confirmed(dialer: &Dialer, urls: &[String], confirmation: impl Fn() 
 }
 
 async fn next_chunk(copy: StoreCopy) -> io::Result<Option<(Bytes, StoreCopy)>> {
-    // A row stream ignores the offset.
-    let chunk = copy.read(0, BUFFER_BYTES).await.map_err(io::Error::other)?;
+    let chunk = copy.read(BUFFER_BYTES).await.map_err(io::Error::other)?;
     Ok((!chunk.is_empty()).then_some((chunk, copy)))
 }
 

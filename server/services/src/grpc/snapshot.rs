@@ -1,7 +1,4 @@
 //! Streams a snapshot to a client: etcd's database file in chunks, followed by its SHA-256.
-//!
-//! The file is complete before the first chunk is sent, so a slow client holds only a file on disk and one chunk in
-//! memory. Without disk space for the file, the client holds a read transaction instead, as in etcd.
 
 use std::time::Duration;
 
@@ -24,7 +21,7 @@ use crate::request::refusal::status_of;
 
 /// Same chunk size as in etcd.
 const CHUNK_BYTES: usize = 32 * 1024;
-/// Size of one file read.
+/// The size of one read from the copier.
 const READ_BYTES: usize = 8 * CHUNK_BYTES;
 
 /// The CPU time that one read costs in all tasks. Its real duration would include waiting for the client.
@@ -36,7 +33,7 @@ const SEND_TIMEOUT: Duration = Duration::from_mins(5);
 
 pub(super) type ChunkSender = mpsc::Sender<Result<pb::SnapshotResponse, Status>>;
 
-/// Creates a snapshot file that includes everything applied so far.
+/// Creates a snapshot that includes everything applied so far.
 pub(super) async fn create<B: Backend>(member: &ServerContext<B>, _: &Administrator) -> Result<StoreCopy, Status> {
     if member.driver().state().store_health().is_read_only() {
         return Err(Status::data_loss("the store is corrupt; use detcdutl verify --salvage to save its intact keys"));
@@ -89,11 +86,13 @@ pub(super) async fn send(snapshot: StoreCopy, version: String, sender: ChunkSend
     let mut hash = Sha256::new();
     let size = snapshot.size_bytes();
     let (mut sent, mut pause) = (0, Duration::ZERO);
-    while sent < size {
-        let bytes = match snapshot.read(sent, READ_BYTES).await {
-            Ok(bytes) if bytes.is_empty() => {
-                let message = format!("snapshot file is truncated at byte {sent} of {size}");
-                return drop(sender.send(Err(Status::internal(message))).await);
+    // Only the end of the copy proves that its rows were intact, so the checksum must not be sent earlier.
+    loop {
+        let bytes = match snapshot.read(READ_BYTES).await {
+            Ok(bytes) if bytes.is_empty() && sent == size => break,
+            Ok(bytes) if bytes.is_empty() || size < sent + bytes.len() as u64 => {
+                let message = format!("the snapshot does not have its announced size of {size} bytes");
+                return drop(sender.send(Err(Status::data_loss(message))).await);
             }
             Ok(bytes) => bytes,
             Err(error) => return drop(sender.send(Err(to_status(error))).await),

@@ -137,7 +137,7 @@ impl ChunkStream<'_> {
     async fn next_chunk(&mut self) -> Option<Option<Bytes>> {
         let end = if let Some(SnapshotFault::Truncated(offset)) = self.fault { offset } else { u64::MAX };
         let max_bytes = usize::try_from(end - self.sent_bytes).unwrap_or(usize::MAX).min(CHUNK_BYTES);
-        let chunk = self.copy.read(self.sent_bytes, max_bytes).await.ok()?;
+        let chunk = self.copy.read(max_bytes).await.ok()?;
         if chunk.is_empty() {
             return Some(None);
         }

@@ -35,7 +35,11 @@ async fn make_snapshot(megabytes: u8) -> StoreCopy {
 }
 
 async fn bytes_of(copy: &StoreCopy) -> Vec<u8> {
-    copy.read(0, usize::try_from(copy.size_bytes()).unwrap()).await.unwrap().to_vec()
+    let mut bytes = Vec::new();
+    while let chunk @ [_, ..] = &copy.read(1 << 20).await.unwrap()[..] {
+        bytes.extend_from_slice(chunk);
+    }
+    bytes
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -44,7 +48,7 @@ async fn snapshot_arrives_intact_and_sender_learns_the_outcome() {
     a.set_peers(&[&b]);
     for outcome in [Ok(()), Err(SnapshotRefused::Refused("no".to_owned()))] {
         let copy = make_snapshot(20).await;
-        let bytes = bytes_of(&copy).await;
+        let bytes = bytes_of(&make_snapshot(20).await).await;
         assert!(20 << 20 < bytes.len());
         a.network.send_snapshot(b.id, snapshot(9), copy);
         let Incoming::Snapshot { from, message, store: SnapshotBody::File(path), responder } = b.next_incoming().await
