@@ -7,7 +7,12 @@ use detcd_core::overload::pacing::Pacer;
 
 use crate::clock::Instant;
 use crate::member_state::MemberState;
+use crate::memory::process;
 use crate::store::online_copy::ChunkLimits;
+
+/// A chunk is in memory several times over. Only one that is larger than the second value depends on the memory limit.
+const CHUNK_MEMORY_DIVISOR: usize = 128;
+const CHUNK_BYTES_ALLOWED: usize = 8 << 20;
 
 /// The pace of one copy.
 #[derive(Debug)]
@@ -25,9 +30,11 @@ impl Pace {
 
     /// The limits of the next chunk.
     #[must_use]
-    pub const fn scale(&self, smallest: ChunkLimits) -> ChunkLimits {
+    pub fn scale(&self, smallest: ChunkLimits) -> ChunkLimits {
         let factor = self.pacer.chunk_factor();
-        ChunkLimits { rows: smallest.rows.saturating_mul(factor), bytes: smallest.bytes.saturating_mul(factor) }
+        let bytes_max = (process::usage().limit / CHUNK_MEMORY_DIVISOR).max(CHUNK_BYTES_ALLOWED);
+        let bytes = smallest.bytes.saturating_mul(factor).min(bytes_max.max(smallest.bytes));
+        ChunkLimits { rows: smallest.rows.saturating_mul(factor), bytes }
     }
 
     pub fn pause_after(&mut self, took: Duration) -> Duration {

@@ -10,7 +10,9 @@
 //! Under light load, the usual value may be minutes old. A latency that stays high at the lowest speed then has another
 //! cause, such as a disk that has just become slower, and becomes the usual value.
 //!
-//! Each chunk ends with a sync. A slow sync is no reason for smaller chunks, which would only need more syncs.
+//! Each chunk ends with a sync. If syncs are slow, small chunks and long pauses spare clients nothing, and only make
+//! the copy slower. So at every speed, a chunk may grow until it takes a quarter longer than the smallest one, and a
+//! pause is limited.
 
 use core::time::Duration;
 
@@ -26,6 +28,10 @@ const FULL_SPEED: usize = SPEEDS.len() - 1;
 const LIGHT_OPERATIONS_MAX: u64 = 8;
 /// How much longer than the fastest chunk one may take. The next request may have to wait for it.
 const CHUNK_DURATION_MAX: Duration = Duration::from_millis(40);
+/// The largest chunk on a disk with slow syncs, and how much larger than the previous one it may be.
+const SLOW_SYNC_FACTOR_MAX: u128 = 128;
+const GROWTH_MAX: u128 = 8;
+const PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// The latencies of one kind of operation, since the member started.
 #[derive(Clone, Copy, Debug, Default)]
@@ -117,8 +123,23 @@ impl Pacer {
         self.fastest_chunk = self.fastest_chunk.min(took);
         let duration_max = self.fastest_chunk + CHUNK_DURATION_MAX;
         let factor = (self.chunk_factor as u128 * duration_max.as_micros()).div_ceil(took.as_micros().max(1));
-        self.chunk_factor = (factor as usize).clamp(1, factor_max);
-        took * quarters / 4
+        self.chunk_factor = (factor as usize).clamp(1, factor_max).max(self.factor_for_slow_syncs(took));
+        PAUSE_MAX.min(took * quarters / 4)
+    }
+
+    /// The factor whose data adds a quarter to the duration of the smallest chunk, judging by the last one.
+    fn factor_for_slow_syncs(&self, took: Duration) -> usize {
+        if self.fastest_chunk < CHUNK_DURATION_MAX {
+            return 1;
+        }
+        let last = self.chunk_factor as u128;
+        // The smallest chunk cannot show whether the latency or the bandwidth makes it slow.
+        if last == 1 {
+            return 2;
+        }
+        let data_micros = (took - self.fastest_chunk).as_micros().max(1);
+        let factor = 1 + (last - 1) * (self.fastest_chunk / 4).as_micros() / data_micros;
+        factor.min(GROWTH_MAX * last).min(SLOW_SYNC_FACTOR_MAX) as usize
     }
 }
 
@@ -176,6 +197,18 @@ mod tests {
             4
         };
         assert_eq!(mean_factor(start(Policies::ALL_ENABLED), busy), 7);
+    }
+
+    #[test]
+    fn copy_needs_few_syncs_and_short_pauses_if_syncs_are_slow() {
+        let mut pacer = start(Policies::ALL_ENABLED);
+        let steps = [1, 2, 3, 4].map(|round| {
+            let mut activity = pacer.period_start.1;
+            activity.requests.observe(ms(1_500));
+            let pause = pacer.on_chunk(round * ms(2_000), ms(1_500 + pacer.chunk_factor() as u64), activity);
+            (pacer.chunk_factor(), pause)
+        });
+        assert_eq!(steps, [2, 16, 128, 128].map(|factor| (factor, PAUSE_MAX)));
     }
 
     #[test]
