@@ -5,8 +5,9 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 pub use tokio::time::Instant;
 use tokio::time::Sleep;
@@ -61,6 +62,23 @@ impl DeadlineTimer {
             self.armed_for = Some(deadline);
         }
         Poll::Pending
+    }
+}
+
+/// Like a timeout, but it restarts for as long as `progress` changes. A queue that moves is worth waiting in.
+pub async fn timeout_unless_moving<T>(
+    timeout: Duration,
+    progress: &AtomicU64,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    let mut work = std::pin::pin!(work);
+    loop {
+        let before = progress.load(Ordering::Relaxed);
+        match tokio::time::timeout(timeout, work.as_mut()).await {
+            Ok(output) => return Some(output),
+            Err(_) if before == progress.load(Ordering::Relaxed) => return None,
+            Err(_) => {}
+        }
     }
 }
 

@@ -121,12 +121,6 @@ impl MemoryBudget {
         self.account(consumer).peak.load(Relaxed)
     }
 
-    /// How many tasks wait for the consumer's share.
-    #[must_use]
-    pub fn waiters(&self, consumer: Consumer) -> usize {
-        self.account(consumer).waiters.load(Relaxed)
-    }
-
     /// How many requests were refused because the consumer's share was exhausted.
     #[must_use]
     pub fn refusals(&self, consumer: Consumer) -> u64 {
@@ -380,10 +374,10 @@ mod tests {
         let small = budget.try_charge(REQUESTS, 1);
         let (mut large, mut context) = (pin!(budget.charge(REQUESTS, 5_000)), Context::from_waker(Waker::noop()));
         assert!(large.as_mut().poll(&mut context).is_pending());
-        assert_eq!(budget.waiters(REQUESTS), 1);
+        assert_eq!(budget.account(REQUESTS).waiters.load(SeqCst), 1);
         drop(small);
         let charged = large.as_mut().poll(&mut context);
         assert!(charged.is_ready());
-        assert_eq!((budget.used(REQUESTS), budget.waiters(REQUESTS)), (800, 0));
+        assert_eq!((budget.used(REQUESTS), budget.account(REQUESTS).waiters.load(SeqCst)), (800, 0));
     }
 }

@@ -6,6 +6,7 @@ pub(crate) mod connections;
 pub(crate) mod deadline;
 mod encoded_path;
 mod half_close;
+mod memory_queue;
 pub(crate) mod request_reader;
 pub(crate) mod services;
 mod shortcut;

@@ -5,8 +5,8 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::Poll;
-use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _};
 use bytes::{Bytes, BytesMut};
@@ -21,11 +21,10 @@ use http_body_util::BodyExt as _;
 use tonic::Status;
 
 use super::compression;
+use super::memory_queue::{Demand, MemoryQueues};
 use super::txn_shape::TxnShape;
 use crate::transport::upload::{REQUEST_BYTES, UploadTimer};
 
-/// How long a request waits for memory.
-const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The memory of one operation of a transaction, in all its decoded forms.
 const OPERATION_BYTES: usize = 768;
 /// A transaction with at most this many operations is validated by its service, which runs the checks in etcd's order.
@@ -41,6 +40,7 @@ const GZIP_RATIO_MAX: usize = 1032;
 #[derive(Clone, Debug)]
 pub struct Admission {
     pub memory: MemoryBudget,
+    queues: Arc<MemoryQueues>,
     /// The largest accepted message, in bytes.
     pub receive_max: usize,
     pub txn_ops_max: usize,
@@ -186,6 +186,11 @@ impl<'a> RequestReader<'a> {
 }
 
 impl Admission {
+    #[must_use]
+    pub fn new(memory: MemoryBudget, receive_max: usize, txn_ops_max: usize) -> Self {
+        Self { memory, queues: Arc::default(), receive_max, txn_ops_max }
+    }
+
     /// Returns a request's uncompressed body, and the charge to hold until its response starts. The caller rejects
     /// malformed and oversized messages.
     ///
@@ -258,26 +263,27 @@ impl Admission {
         let cost = kind.cost(length).min(memory.limit(consumer) / 4 * 3);
         let additional = cost.saturating_sub(charge.bytes());
         if !charge.try_grow(additional, priority) {
-            Box::pin(self.wait_for_memory(consumer, &mut charge, additional, priority)).await?;
+            // Until its length is known, a message may be of any size.
+            let is_length_known = declared_length(partial).is_some();
+            let window = STREAM_WINDOW_BYTES as usize;
+            let may_arrive = if is_length_known && !kind.is_client_streaming() {
+                window.min(self.expected_length(partial))
+            } else {
+                window
+            };
+            let demand =
+                Demand { consumer, priority, additional_bytes: additional, held_bytes: REQUEST_BYTES + may_arrive };
+            Box::pin(self.wait_for_memory(&mut charge, demand)).await?;
         }
         Ok(charge)
     }
 
-    async fn wait_for_memory(
-        &self,
-        consumer: Consumer,
-        charge: &mut Charge,
-        additional: usize,
-        priority: Priority,
-    ) -> Result<(), Status> {
-        // A waiting request holds up to a stream's window.
-        let waiters_max = self.memory.limit(consumer) / 2 / STREAM_WINDOW_BYTES as usize;
-        if self.memory.waiters(consumer) < waiters_max
-            && tokio::time::timeout(ADMISSION_TIMEOUT, charge.grow(additional, priority)).await.is_ok()
-        {
-            return Ok(());
+    async fn wait_for_memory(&self, charge: &mut Charge, demand: Demand) -> Result<(), Status> {
+        if self.queues.grow(charge, demand).await {
+            Ok(())
+        } else {
+            Err(refusal::over_budget(&self.memory, demand.consumer))
         }
-        Err(refusal::over_budget(&self.memory, consumer))
     }
 
     /// Checks `--max-txn-ops` on an uncompressed transaction, and charges its decoded form.
@@ -297,7 +303,10 @@ impl Admission {
             )));
         }
         if !txn.charge.try_grow(additional, priority) {
-            Box::pin(self.wait_for_memory(Consumer::Requests, &mut txn.charge, additional, priority)).await?;
+            // It does not queue, so every release wakes it. Counting a whole window keeps such requests few.
+            let held_bytes = STREAM_WINDOW_BYTES as usize;
+            let demand = Demand { consumer: Consumer::Requests, priority, additional_bytes: additional, held_bytes };
+            Box::pin(self.wait_for_memory(&mut txn.charge, demand)).await?;
         }
         Ok(())
     }
@@ -334,6 +343,7 @@ pub(crate) const STREAM_WINDOW_BYTES: u32 = 128 << 10;
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
+    use std::time::Duration;
 
     use detcd_io::memory::Shares;
     use futures_util::{StreamExt as _, stream};
@@ -345,7 +355,7 @@ mod tests {
 
     fn admission() -> Admission {
         let memory = MemoryBudget::new(Shares::default().with(Consumer::Requests, 8 * MIB));
-        Admission { memory, receive_max: 2 * MIB, txn_ops_max: 128 }
+        Admission::new(memory, 2 * MIB, 128)
     }
 
     fn message(length: usize) -> Vec<u8> {

@@ -67,13 +67,13 @@ pub(crate) fn has_grpc_content_type<B>(request: &Request<B>) -> bool {
 impl GrpcServices {
     /// Creates an empty set of services that accepts messages of up to `receive_max` bytes.
     pub(crate) fn new(rpcs: Arc<Rpcs>, receive_max: usize) -> Self {
-        let admission = Admission { memory: MemoryBudget::default(), receive_max, txn_ops_max: usize::MAX };
+        let admission = Admission::new(MemoryBudget::default(), receive_max, usize::MAX);
         Self { services: Vec::new(), fast_path_kv: None, rpcs, admission, diverter: None, shedder: None }
     }
 
     /// Applies a member's memory budget and its `--max-txn-ops`.
     pub(crate) fn with_limits(self, memory: MemoryBudget, txn_ops_max: usize) -> Self {
-        Self { admission: Admission { memory, txn_ops_max, ..self.admission }, ..self }
+        Self { admission: Admission::new(memory, self.receive_max(), txn_ops_max), ..self }
     }
 
     pub(crate) fn with_policies(self, diverter: Arc<Diverter>, shedder: Arc<Shedder>) -> Self {

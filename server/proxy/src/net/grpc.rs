@@ -169,7 +169,7 @@ impl Server {
             account,
             proxy,
             registry,
-            admission: Admission { memory, receive_max: request_bytes_max, txn_ops_max: TXN_OPS_MAX },
+            admission: Admission::new(memory, request_bytes_max, TXN_OPS_MAX),
             budget: Budget::new(request_bytes_max, Semaphore::MAX_PERMITS),
             streams: Arc::new(Semaphore::new(STREAMS_MAX)),
             renewals: Arc::new(Semaphore::new(SHARED_RENEWALS_MAX)),
