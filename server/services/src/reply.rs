@@ -15,7 +15,6 @@ use detcd_core::reply::{DeleteRangeReply, OpReply, PutReply, RangeAt, Rejected, 
 use detcd_io::blocking;
 use detcd_io::clock::Instant;
 use detcd_io::coop;
-use detcd_io::handle::ProposeError;
 use detcd_io::limits;
 use detcd_io::marks::Mark;
 use detcd_io::mutants::mutated;
@@ -66,16 +65,19 @@ pub struct ReplyBuilder<'a, B> {
     chunks: Option<AcceptsChunks>,
     lists: EncodedLists,
     large_read: LargeRead,
-    when_crowded: WhenCrowded,
 }
 
-/// What a response does if too many others are waiting for memory.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum WhenCrowded {
-    Fails,
-    MayRestart,
-    /// It was crowded out. Its error is not for the client.
-    MustRestart,
+/// Why an attempt to build a response has failed.
+enum BuildError {
+    /// Too many other responses wait for memory. This one must wait with nothing in memory, and start again.
+    Crowded,
+    Failed(Status),
+}
+
+impl From<Status> for BuildError {
+    fn from(status: Status) -> Self {
+        Self::Failed(status)
+    }
 }
 
 impl<'a, B: Backend> ReplyBuilder<'a, B> {
@@ -94,7 +96,6 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
             chunks,
             lists: EncodedLists::default(),
             large_read: LargeRead::default(),
-            when_crowded: WhenCrowded::Fails,
         }
     }
 
@@ -138,7 +139,7 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
     }
 
     /// Runs a range read to completion.
-    async fn range(&mut self, mut read: RangeRead) -> Result<RangeReply, Status> {
+    async fn range(&mut self, mut read: RangeRead) -> Result<RangeReply, BuildError> {
         add(&self.member.store().stats().ranges, 1);
         let base_bytes = self.held_bytes;
         loop {
@@ -154,7 +155,9 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
                     self.maybe_yield(read.held_bytes()).await;
                     return Ok(reply);
                 }
-                Progress::Rejected(reason) => return Err(self.read_failed(status::status(status::rejected(reason)))),
+                Progress::Rejected(reason) => {
+                    return Err(self.read_failed(status::status(status::rejected(reason))).into());
+                }
                 Progress::More => {
                     self.encode_if_large(ListKind::Range, || read.take_results());
                     Box::pin(self.member.shedder().next_turn(&mut self.large_read)).await?;
@@ -184,18 +187,30 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
         response_error(cause, self.applied_revision)
     }
 
-    async fn charge_to(&mut self, bytes: usize) -> Result<(), Status> {
+    async fn charge_to(&mut self, bytes: usize) -> Result<(), BuildError> {
         self.held_bytes = bytes;
-        let result = self.permit.grow_to(bytes).await;
-        if result == Err(BudgetExhausted::Crowded) && self.when_crowded == WhenCrowded::MayRestart {
-            self.when_crowded = WhenCrowded::MustRestart;
-            return Err(status::from_propose_error(ProposeError::TooManyRequests));
+        self.permit.grow_to(bytes).await.map_err(|reason| match reason {
+            BudgetExhausted::Crowded => BuildError::Crowded,
+            reason => self.member.reply_budget().refuse(reason, self.applied_revision).into(),
+        })
+    }
+
+    /// Returns once another attempt can start. That one is never crowded out.
+    async fn recover(&mut self, error: BuildError) -> Result<(), Status> {
+        if let BuildError::Failed(status) = error {
+            return Err(status);
         }
-        result.map_err(|reason| self.member.reply_budget().refuse(reason, self.applied_revision))
+        Mark::ReadRestarted.hit();
+        let budget = self.member.reply_budget();
+        self.lists = EncodedLists::default();
+        self.held_bytes = 0;
+        self.permit = budget.permit();
+        // Boxed, so that the rare case does not make every read's future larger.
+        Box::pin(self.permit.wait_for_turn()).await.map_err(|reason| budget.refuse(reason, self.applied_revision))
     }
 
     /// Evaluates a range of a transaction at its read point. The response header has only a revision.
-    async fn range_at(&mut self, range_at: &RangeAt) -> Result<pb::RangeResponse, Status> {
+    async fn range_at(&mut self, range_at: &RangeAt) -> Result<pb::RangeResponse, BuildError> {
         let read = RangeRead::new(&range_at.request, &range_at.point)
             .map_err(|reason| self.read_failed(status::status(status::rejected(reason))))?;
         blocking::wait_for_capacity().await;
@@ -210,6 +225,15 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
     /// # Errors
     /// A fatal local error, or the previous value exceeds the memory budget.
     pub async fn put(&mut self, reply: &PutReply) -> Result<pb::PutResponse, Status> {
+        loop {
+            match self.try_put(reply).await {
+                Ok(response) => return Ok(response),
+                Err(error) => self.recover(error).await?,
+            }
+        }
+    }
+
+    async fn try_put(&mut self, reply: &PutReply) -> Result<pb::PutResponse, BuildError> {
         let prev_kv = self.previous_kvs(ListKind::PutPrev, reply.prev.as_slice(), reply.revision).await?.pop();
         Ok(pb::PutResponse { header: revision_header(reply.revision), prev_kv })
     }
@@ -245,7 +269,7 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
         kind: ListKind,
         mut rows: &[Revision],
         replaced_at: i64,
-    ) -> Result<Vec<mvccpb::KeyValue>, Status> {
+    ) -> Result<Vec<mvccpb::KeyValue>, BuildError> {
         let mut kvs = Vec::new();
         while !rows.is_empty() {
             let batch = self.previous_rows(rows, replaced_at).await?;
@@ -269,6 +293,15 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
     /// # Errors
     /// A fatal local error, or the response exceeds the memory budget.
     pub async fn delete_range(&mut self, reply: &DeleteRangeReply) -> Result<pb::DeleteRangeResponse, Status> {
+        loop {
+            match self.try_delete_range(reply).await {
+                Ok(response) => return Ok(response),
+                Err(error) => self.recover(error).await?,
+            }
+        }
+    }
+
+    async fn try_delete_range(&mut self, reply: &DeleteRangeReply) -> Result<pb::DeleteRangeResponse, BuildError> {
         let prev_kvs = self.previous_kvs(ListKind::DeletePrev, &reply.prev, reply.revision).await?;
         Ok(pb::DeleteRangeResponse { header: revision_header(reply.revision), deleted: reply.deleted, prev_kvs })
     }
@@ -278,6 +311,15 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
     /// # Errors
     /// A fatal local error, or the response exceeds the memory budget.
     pub async fn txn(&mut self, reply: &TxnReply) -> Result<pb::TxnResponse, Status> {
+        loop {
+            match self.try_txn(reply).await {
+                Ok(response) => return Ok(response),
+                Err(error) => self.recover(error).await?,
+            }
+        }
+    }
+
+    async fn try_txn(&mut self, reply: &TxnReply) -> Result<pb::TxnResponse, BuildError> {
         let mut responses = Vec::with_capacity(reply.responses.len());
         for op in &reply.responses {
             responses.push(self.op(op).await?);
@@ -285,13 +327,13 @@ impl<'a, B: Backend> ReplyBuilder<'a, B> {
         Ok(pb::TxnResponse { header: revision_header(reply.revision), succeeded: reply.succeeded, responses })
     }
 
-    async fn op(&mut self, op: &OpReply) -> Result<pb::ResponseOp, Status> {
+    async fn op(&mut self, op: &OpReply) -> Result<pb::ResponseOp, BuildError> {
         use pb::response_op::Response;
         let response = match op {
             OpReply::Range(at) => Some(Response::ResponseRange(self.range_at(at).await?)),
-            OpReply::Put(reply) => Some(Response::ResponsePut(self.put(reply).await?)),
-            OpReply::DeleteRange(reply) => Some(Response::ResponseDeleteRange(self.delete_range(reply).await?)),
-            OpReply::Txn(reply) => Some(Response::ResponseTxn(Box::pin(self.txn(reply)).await?)),
+            OpReply::Put(reply) => Some(Response::ResponsePut(self.try_put(reply).await?)),
+            OpReply::DeleteRange(reply) => Some(Response::ResponseDeleteRange(self.try_delete_range(reply).await?)),
+            OpReply::Txn(reply) => Some(Response::ResponseTxn(Box::pin(self.try_txn(reply)).await?)),
             OpReply::Empty => None,
         };
         Ok(pb::ResponseOp { response })
@@ -358,24 +400,21 @@ impl<'a, B: Backend> Ranges<'a, B> {
             blocking::wait_for_capacity().await;
         }
         let started = Instant::now();
-        let mut reply_permit = None;
-        let (result, builder) = loop {
-            let mut builder = ReplyBuilder::new(self.member, chunks).for_read(caller);
-            match reply_permit.take() {
-                Some(reply_permit) => builder.permit = reply_permit,
-                None => builder.when_crowded = WhenCrowded::MayRestart,
-            }
-            let result = match RangeRead::new(request, &read_point(builder.view(), request)) {
+        let mut builder = ReplyBuilder::new(self.member, chunks).for_read(caller);
+        let result = loop {
+            let attempt = match RangeRead::new(request, &read_point(builder.view(), request)) {
                 Ok(read) => builder.range(read).await,
-                Err(reason) => Err(status::status(status::rejected(reason))),
+                Err(reason) => Err(status::status(status::rejected(reason)).into()),
             };
-            if builder.when_crowded != WhenCrowded::MustRestart {
-                break (result, builder);
+            let recovered = match attempt {
+                Ok(reply) => break Ok(reply),
+                Err(error) => builder.recover(error).await,
+            };
+            if let Err(status) = recovered {
+                break Err(status);
             }
-            drop(builder);
-            Mark::ReadRestarted.hit();
-            let budget = self.member.reply_budget();
-            reply_permit = Some(Box::pin(budget.wait_for_turn()).await.map_err(|reason| budget.refuse(reason, None))?);
+            // The old view no longer holds back a compaction that was applied during the wait.
+            builder.view = Arc::new(self.member.store().view());
         };
         self.member.store().stats().range.observe(result.is_ok(), started.elapsed());
         caller.enter(Phase::Other);

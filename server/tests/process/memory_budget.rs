@@ -111,6 +111,35 @@ async fn range_stream_can_exceed_budget_even_after_small_values() {
 }
 
 #[tokio::test]
+async fn crowded_transactions_and_streamed_lists_wait_for_memory() {
+    const KEYS: usize = 20;
+    let directory = tempfile::tempdir().unwrap();
+    let (_test_dir, _member, mut client) = start(&directory).await;
+    fill(&mut client, "a", KEYS, 50_000).await;
+    let mut reads = tokio::task::JoinSet::new();
+    for _ in 0..100 {
+        let (mut txn_client, mut stream_client) = (client.clone(), client.clone());
+        reads.spawn(async move {
+            let response = txn_client.txn(txn([Request::RequestRange(range("a"))])).await?.into_inner();
+            let Some(pb::response_op::Response::ResponseRange(list)) = &response.responses[0].response else {
+                panic!("expected a range")
+            };
+            Ok::<_, tonic::Status>(list.kvs.len())
+        });
+        reads.spawn(async move {
+            let (mut chunks, mut keys) = (stream_client.range_stream(range("a")).await?.into_inner(), 0);
+            while let Some(chunk) = chunks.message().await? {
+                keys += chunk.range_response.unwrap().kvs.len();
+            }
+            Ok(keys)
+        });
+    }
+    for keys in reads.join_all().await {
+        assert_eq!(keys.unwrap(), KEYS);
+    }
+}
+
+#[tokio::test]
 async fn txn_operations_are_counted_before_decoding() {
     let directory = tempfile::tempdir().unwrap();
     let (_test_dir, member, mut client) = start(&directory).await;

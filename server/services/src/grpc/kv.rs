@@ -36,7 +36,7 @@ use crate::request::timeline::Phase;
 use crate::request::timeout;
 use crate::respond::chunked_reply::AcceptsChunks;
 use crate::respond::encoded::key_value;
-use crate::respond::reply_budget::{ReplyPermit, SharedPermit};
+use crate::respond::reply_budget::{BudgetExhausted, ReplyPermit, SharedPermit};
 use crate::task;
 
 /// The number of range stream chunks that may be queued for the client.
@@ -326,6 +326,7 @@ async fn stream_range<B: Backend>(
     let mut size = ChunkSize::new(member.limits().request_bytes_max);
     let stats = member.store().stats();
     let mut started = Instant::now();
+    let mut chunk_start = read.clone();
     loop {
         blocking::wait_for_capacity().await;
         // Take a new view for each batch, so that a slow client does not block compaction.
@@ -345,10 +346,26 @@ async fn stream_range<B: Backend>(
                     count: chunk.end.as_ref().map_or(0, |end| end.count),
                 };
                 let encoded_len = prost::Message::encoded_len(&response);
-                size.on_chunk(encoded_len);
                 // This chunk and a queued one are decoded, and the transport holds an encoded one.
                 let bytes = 3 * encoded_len + 2 * size_of_val(response.kvs.as_slice());
-                reply_permit.grow_to(bytes).await.map_err(|reason| member.reply_budget().refuse(reason, None))?;
+                // Streams that all wait for more memory while they hold some would deadlock.
+                if 1 < response.kvs.len() && reply_permit.holds_memory() && !reply_permit.try_grow_to(bytes) {
+                    size.halve(response.kvs.len());
+                    read = chunk_start.clone();
+                    continue;
+                }
+                let refuse = |reason| member.reply_budget().refuse(reason, None);
+                match reply_permit.grow_to(bytes).await {
+                    Err(BudgetExhausted::Crowded) => {
+                        drop(response);
+                        read = chunk_start.clone();
+                        reply_permit.wait_for_turn().await.map_err(refuse)?;
+                        continue;
+                    }
+                    result => result.map_err(refuse)?,
+                }
+                size.on_chunk(encoded_len);
+                chunk_start = read.clone();
                 reply_permit.pause();
                 let message = pb::RangeStreamResponse { range_response: Some(response) };
                 if chunks.send(Ok(message)).await.is_err() || is_last {

@@ -43,6 +43,12 @@ impl ChunkSize {
         self.keys
     }
 
+    /// A chunk of `keys` keys was too large for the free memory.
+    pub(super) const fn halve(&mut self, keys: usize) {
+        assert!(1 < keys, "a chunk has at least one key");
+        self.keys = keys / 2;
+    }
+
     /// Adapts to a chunk of `bytes`: doubles the key count below half the target, and halves it above twice the target.
     pub(super) const fn on_chunk(&mut self, bytes: usize) {
         if bytes < self.target_bytes / 2 {

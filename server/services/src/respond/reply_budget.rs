@@ -4,15 +4,17 @@
 //! is charged as it grows. Several large responses growing together could fill the share and deadlock. Therefore, once
 //! a quarter of the share is in use, only one large response grows at a time.
 //!
-//! A response that waits holds what it has read so far, and that memory is limited too. Beyond that limit, a range read
-//! drops its result, waits for its turn with nothing in memory, and starts again.
+//! A response that waits holds what it has read so far, and that memory is limited too. Beyond that limit, a response
+//! drops what it has read, waits for its turn with nothing in memory, and starts again.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use detcd_io::clock::timeout_unless_moving;
 use detcd_io::memory::{Charge, Consumer, MemoryBudget, Priority};
 use detcd_io::mutants::mutated;
+use futures_util::FutureExt as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Response, Status};
 
@@ -53,7 +55,7 @@ pub type SharedPermit = Arc<OnceLock<Charge>>;
 pub enum BudgetExhausted {
     /// Other responses hold the share.
     Busy,
-    /// Too many others are waiting. A read can [wait for its turn](ReplyBudget::wait_for_turn) and start again.
+    /// Too many others are waiting. It can [wait for its turn](ReplyPermit::wait_for_turn) and start again.
     Crowded,
     /// It exceeds the limit for a single response, in bytes.
     TooLarge(usize),
@@ -89,22 +91,6 @@ impl ReplyBudget {
     #[must_use]
     pub const fn permit(&self) -> ReplyPermit<'_> {
         ReplyPermit { budget: self, charge: None, growing: None }
-    }
-
-    /// Returns a permit that is never [`BudgetExhausted::Crowded`] out. Callers get theirs in the order of arrival.
-    ///
-    /// # Errors
-    /// No large response has grown for the timeout.
-    pub async fn wait_for_turn(&self) -> Result<ReplyPermit<'_>, BudgetExhausted> {
-        let mut turn = std::pin::pin!(Arc::clone(&self.growing).acquire_owned());
-        loop {
-            let progress = self.progress.load(Ordering::Relaxed);
-            match tokio::time::timeout(self.timeout, turn.as_mut()).await {
-                Ok(growing) => return Ok(ReplyPermit { budget: self, charge: None, growing: growing.ok() }),
-                Err(_) if progress == self.progress.load(Ordering::Relaxed) => return Err(BudgetExhausted::Busy),
-                Err(_) => {}
-            }
-        }
     }
 
     /// Builds the response to a read, charged for as long as its encoded form is held.
@@ -152,15 +138,39 @@ impl ReplyPermit<'_> {
         self.charge
     }
 
+    /// Waits until this response cannot be [`BudgetExhausted::Crowded`] out. Callers get their turns in order.
+    ///
+    /// # Errors
+    /// No large response has grown for the timeout.
+    pub async fn wait_for_turn(&mut self) -> Result<(), BudgetExhausted> {
+        assert!(self.growing.is_none(), "a response that has the turn is never crowded out");
+        let budget = self.budget;
+        let turn = Arc::clone(&budget.growing).acquire_owned();
+        let growing = timeout_unless_moving(budget.timeout, &budget.progress, turn).await;
+        self.growing = growing.ok_or(BudgetExhausted::Busy)?.ok();
+        Ok(())
+    }
+
     /// Lets another large response grow. A stream calls it before it waits for its client.
     pub fn pause(&mut self) {
         self.growing = None;
     }
 
+    #[must_use]
+    pub fn holds_memory(&self) -> bool {
+        self.charge.as_ref().is_some_and(|charge| 0 < charge.bytes())
+    }
+
+    /// Like [`Self::grow_to`], but it never waits. Returns whether the charge covers `bytes`.
+    pub fn try_grow_to(&mut self, bytes: usize) -> bool {
+        self.grow_to(bytes).now_or_never() == Some(Ok(()))
+    }
+
     /// Grows the charge to a total of `bytes`.
     ///
     /// # Errors
-    /// Fails immediately if the response is too large or too many others are waiting, and otherwise after the timeout.
+    /// Fails immediately if the response is too large or too many others are waiting, and otherwise once no large
+    /// response has grown for the timeout.
     pub async fn grow_to(&mut self, mut bytes: usize) -> Result<(), BudgetExhausted> {
         if bytes <= self.charge.as_ref().map_or(UNCHARGED_BYTES_MAX, Charge::bytes) {
             return Ok(());
@@ -203,7 +213,7 @@ impl ReplyPermit<'_> {
             charge.grow(additional, priority).await;
         };
         // Boxed, so that the rare case does not make every read's future larger.
-        Box::pin(tokio::time::timeout(budget.timeout, wait)).await.map_err(|_| failure)?;
+        Box::pin(timeout_unless_moving(budget.timeout, &budget.progress, wait)).await.ok_or(failure)?;
         on_grown();
         Ok(())
     }
@@ -241,7 +251,8 @@ mod tests {
         for (client_seconds, expected) in [(5, Ok(())), (100, Err(BudgetExhausted::Busy))] {
             let budget = budget();
             let read = async |_| {
-                let mut permit = budget.wait_for_turn().await?;
+                let mut permit = budget.permit();
+                permit.wait_for_turn().await?;
                 permit.grow_to(7 * MIB).await?;
                 let _unsent = permit.into_charge();
                 tokio::time::sleep(Duration::from_secs(client_seconds)).await;
