@@ -4,13 +4,14 @@
 
 use bytes::Bytes;
 use detcd_core::admission::{Outcome, Stage};
+use detcd_io::codec::entry;
 use detcd_io::handle::Applied;
 use detcd_io::store::backend::Backend;
+use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use crate::audit::{self, Change, Record};
 use crate::context::ServerContext;
-use crate::read_index::read_barrier;
 use crate::request::caller::Caller;
 use crate::request::shedder::PendingWrite;
 use crate::task;
@@ -77,13 +78,15 @@ impl<B: Backend> Drop for WritePermit<'_, B> {
     }
 }
 
-/// Keeps the reservations of a write that may still be applied, until Raft has had time to commit it and this member
-/// has caught up.
+/// Keeps the reservations of a write that may still be applied, until a later proposal has been applied.
 async fn hold<B: Backend>(member: ServerContext<B>, _reservations: Vec<Reservation>) {
-    loop {
-        let has_stopped = tokio::time::timeout(member.limits().timeout, member.driver().stopped()).await.is_ok();
-        if has_stopped || read_barrier(&member, &Caller::MEMBER).await.is_ok() {
+    let driver = member.driver();
+    while !driver.is_closed() {
+        let ticket = driver.ticket();
+        let noop = driver.propose(ticket, entry::encode_noop(ticket));
+        if matches!(timeout(member.limits().timeout, noop).await, Ok(Ok(_))) {
             return;
         }
+        sleep(member.limits().election_timeout()).await;
     }
 }

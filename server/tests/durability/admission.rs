@@ -63,6 +63,27 @@ async fn canceled_write_keeps_its_quota_while_it_may_be_applied() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn canceled_write_releases_its_quota_once_it_is_applied() {
+    let storage = Storage::new();
+    let node = start_with_quota_of_one_key(&storage).await;
+    put(&node, "/_detcd/quota/a/", r#"{"keys":2}"#).await.unwrap();
+    settle().await;
+    storage.disk.block_syncs();
+    tokio::time::timeout(Duration::from_millis(100), put(&node, "a/1", "")).await.expect_err("its sync is blocked");
+    let release_syncs = async {
+        for _ in 0..30 {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            storage.disk.release_one_sync();
+        }
+    };
+    let second = async {
+        tokio::time::sleep(Duration::from_millis(1_500)).await;
+        put(&node, "a/2", "").await
+    };
+    tokio::join!(second, release_syncs).0.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn write_that_was_never_proposed_releases_its_quota_at_once() {
     let storage = Storage::new();
     let node = start_with_quota_of_one_key(&storage).await;
