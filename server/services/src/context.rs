@@ -3,7 +3,7 @@
 //! It holds handles and makes etcd's checks of request metadata. Authorization, proposals, admission, leases and
 //! membership are separate types that borrow it.
 
-use std::sync::atomic::AtomicU32;
+use std::sync::atomic::{AtomicU32, AtomicUsize};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -452,6 +452,8 @@ pub(crate) struct Admission {
     /// The time origin of the rate limiters.
     pub(crate) started: Instant,
     pub(crate) log_limiter: Mutex<LogLimiter<(Bytes, &'static str)>>,
+    /// The cost of the range deletes that the measured memory may not show yet.
+    pub(crate) delete_bytes: Arc<AtomicUsize>,
     /// See [`ServerContext::inject_ambiguous_writes`].
     pub(crate) ambiguous_writes: OnceLock<Arc<AtomicU32>>,
 }
@@ -460,6 +462,7 @@ impl Default for Admission {
     fn default() -> Self {
         Self {
             started: Instant::now(),
+            delete_bytes: Arc::default(),
             ambiguous_writes: OnceLock::new(),
             log_limiter: Mutex::new(LogLimiter::new(LOGGED_REJECTIONS_MAX)),
         }

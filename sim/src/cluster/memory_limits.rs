@@ -1,7 +1,6 @@
 //! Takes all members near their memory limit for some periods, in which they refuse writes, leases and watchers.
 //!
-//! The usage is drawn, not measured. It stays far enough below the limit for deletes to be admitted, because their
-//! reservations are shared with the simulations on other threads.
+//! The usage is drawn, not measured. The limit is so high that the workloads' deletes are always admitted.
 
 use std::cell::Cell;
 use std::time::Duration;

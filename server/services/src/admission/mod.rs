@@ -8,6 +8,7 @@ mod write_memory;
 
 use detcd_core::apply::permit::Action;
 use detcd_core::command::Command;
+use detcd_core::memory::pressure::Shortage;
 use detcd_io::store::backend::Backend;
 use tonic::Status;
 
@@ -24,11 +25,11 @@ pub(crate) async fn admit<'a, B: Backend>(
     caller: &'a Caller,
     command: &Command,
 ) -> Result<WritePermit<'a, B>, Status> {
-    let needs_memory = write_memory::cost(member.store(), command) != Ok(0);
+    let memory_cost = write_memory::cost(member.store(), command);
     let mut reservations = Vec::new();
-    if needs_memory || PrefixQuotas::new(member).may_apply(Action::Apply(command)) {
+    if memory_cost != Ok(0) || PrefixQuotas::new(member).may_apply(Action::Apply(command)) {
         // Boxed, so that it does not enlarge the future of every write.
-        reservations = Box::pin(reserve(member, caller, command)).await?;
+        reservations = Box::pin(reserve(member, caller, command, memory_cost)).await?;
     }
     Ok(WritePermit::new(member, caller, reservations))
 }
@@ -58,10 +59,10 @@ async fn reserve<B: Backend>(
     member: &ServerContext<B>,
     caller: &Caller,
     command: &Command,
+    memory_cost: Result<usize, Shortage>,
 ) -> Result<Vec<Reservation>, Status> {
     let (quotas, action) = (PrefixQuotas::new(member), Action::Apply(command));
     let demand = quotas.demand(caller, action).await?;
-    let memory_cost = write_memory::cost(member.store(), command);
     if demand.is_empty() && memory_cost == Ok(0) {
         return Ok(Vec::new());
     }
@@ -74,7 +75,7 @@ async fn reserve<B: Backend>(
         }
     }
     let quota = quotas.reserve(caller, action, demand).await?;
-    let memory = write_memory::reserve(member, command).await?;
+    let memory = if memory_cost == Ok(0) { None } else { write_memory::reserve(member, command).await? };
     Ok(quota.into_iter().chain(memory).collect())
 }
 

@@ -1,5 +1,6 @@
 //! Refuses writes that would take the process to its memory limit. [`detcd_core::memory::pressure`] has the rules.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -27,17 +28,15 @@ const SAMPLE_VISITS_MAX: usize = 1024;
 const RETRY_DELAY: Duration = Duration::from_millis(25);
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// The cost of the range deletes that the measured memory may not show yet. Like that, it belongs to the process.
-static IN_FLIGHT: AtomicUsize = AtomicUsize::new(0);
-
-/// A write's part of [`IN_FLIGHT`].
+/// A write's part of the cost of its member's range deletes in flight.
 struct Reserved {
+    in_flight: Arc<AtomicUsize>,
     cost: usize,
 }
 
 impl Drop for Reserved {
     fn drop(&mut self) {
-        IN_FLIGHT.fetch_sub(self.cost, Ordering::Relaxed);
+        self.in_flight.fetch_sub(self.cost, Ordering::Relaxed);
     }
 }
 
@@ -53,18 +52,18 @@ pub(super) async fn reserve<B: Backend>(
     command: &Command,
 ) -> Result<Option<Reservation>, Status> {
     let deadline = Instant::now() + WAIT_MAX;
+    let deletes = &member.admission().delete_bytes;
     loop {
         let usage = process::usage();
         if usage == Usage::UNLIMITED {
             return Ok(None);
         }
-        let in_flight = IN_FLIGHT.load(Ordering::Relaxed);
+        let in_flight = deletes.load(Ordering::Relaxed);
         match usage.admit(command, &Local(member.store()), in_flight) {
             Ok(0) => return Ok(None),
             Ok(cost) => {
-                if IN_FLIGHT.compare_exchange(in_flight, in_flight + cost, Ordering::Relaxed, Ordering::Relaxed).is_ok()
-                {
-                    return Ok(Some(Box::new(Reserved { cost })));
+                if deletes.compare_exchange(in_flight, in_flight + cost, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
+                    return Ok(Some(Box::new(Reserved { in_flight: Arc::clone(deletes), cost })));
                 }
             }
             Err(Shortage::LargeDelete { .. }) if 0 < in_flight && Instant::now() < deadline => {
