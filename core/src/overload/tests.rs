@@ -8,7 +8,7 @@ use core::time::Duration;
 use super::RequestId;
 use super::backlog::Backlog;
 use super::lists::{ListTurns, TURNS};
-use super::writes::{LogLoad, LogRound, Memory, Slot, Verdict, Write, WriteQueue};
+use super::writes::{LogLoad, LogRound, Memory, Method, Slot, Verdict, Write, WriteQueue};
 
 const LIGHT: u16 = 9;
 const END: u64 = 30_000;
@@ -187,6 +187,19 @@ fn burst_that_begins_with_the_first_slow_sync_is_not_held_back() {
 }
 
 #[test]
+fn writes_that_follow_a_large_first_batch_on_a_slow_disk_are_not_held_back() {
+    for case @ (members, fsync) in [1, 3].into_iter().flat_map(|members| [800, 2_000].map(|ms| (members, ms))) {
+        let arrivals = |now, _| match now {
+            3_000 => 300,
+            3_001..6_000 => 1,
+            _ => 0,
+        };
+        let model = Model::run(members, 7_000, arrivals, |now, _| Some(if now < 3_000 { 1 } else { fsync }));
+        assert_eq!(model.last_slower_than(2 * fsync + 5), None, "{case:?}");
+    }
+}
+
+#[test]
 fn steady_heavy_load_is_not_held_back_when_the_syncs_slow_down() {
     let model = Model::run(1, 7_000, |_, _| 20, |now, _| Some(if now < 3_000 { 1 } else { 500 }));
     assert_eq!(model.last_slower_than(2 * 500 + 5), None);
@@ -234,6 +247,19 @@ fn closed_loop_and_burst_see_no_rejection() {
         assert_eq!(Model::run(members, timeout, |_, open| 1_000_u64.saturating_sub(open), sync).failed.len(), 0);
         assert_eq!(Model::run(members, 7_000, |now, _| if now % 10_000 < 500 { 15 } else { 0 }, sync).failed.len(), 0);
     }
+}
+
+#[test]
+fn burst_is_served_for_as_long_as_its_deadline_allows() {
+    let arrivals = |now, _| if (3_000..9_000).contains(&now) { 3 } else { 0 };
+    let model = Model::run(1, 25_000, arrivals, |_, size| Some(1 + size));
+    assert_eq!(model.failed.len(), 0);
+}
+
+#[test]
+fn writes_pass_while_a_commit_takes_two_slow_syncs() {
+    let model = Model::run(1, 12_000, |now, _| rate(now, 50), |now, _| Some(if now < 3_000 { 1 } else { 5_000 }));
+    assert_eq!(model.last_slower_than(2 * 5_000 + 5), None);
 }
 
 #[test]
@@ -320,7 +346,7 @@ fn abandoned_proposal_does_not_delay_the_next_write() {
 fn cancelling_every_write_does_not_bypass_the_window() {
     let (mut queue, _) = blocked_queue();
     queue.cancel(id(0, 0));
-    let passed = (100..200).filter(|now| {
+    let passed = (50..95).filter(|now| {
         let verdict = queue.admit(large_write(*now), Memory::Enough);
         queue.cancel(id(0, *now));
         verdict.is_some()
@@ -336,7 +362,7 @@ fn lost_large_proposal_delays_only_large_probes() {
         queue.wait(next, ());
         (100..7_000).find(|now| queue.poll(ms(*now)).is_some())
     };
-    assert_eq!([write(0, 100, 7_000), large_write(100)].map(probe_millis), [Some(150), Some(1_652)]);
+    assert_eq!([write(0, 100, 7_000), large_write(100)].map(probe_millis), [Some(150), Some(1_482)]);
 }
 
 #[test]
@@ -365,7 +391,7 @@ fn sheds_unread(queue: &mut WriteQueue<()>, write: Write) -> bool {
     assert!(!backlog.on_busy(ms(0)) && backlog.on_busy(ms(50)));
     (0..100).for_each(|_| backlog.on_request());
     let unread = backlog.unread(|| write.arrived).unwrap();
-    queue.sheds_unread(write.arrived, write.id.connection, unread, write.timeout, true)
+    queue.sheds_unread(write.arrived, write.id.connection, unread, write.timeout, Method::Write)
 }
 
 #[test]
@@ -493,10 +519,11 @@ fn many_slow_uploads_shed_writes_but_no_reads() {
     let (mut backlog, mut queue) = (Backlog::default(), WriteQueue::<()>::default());
     backlog.on_busy(ms(0));
     (0..100_000).for_each(|stream| backlog.on_partial_upload(stream, || ms(0)));
-    let mut sheds = |now, is_write| {
-        queue.sheds_unread(ms(now), id(0, 0).connection, backlog.unread(|| ms(now)).unwrap(), ms(2_000), is_write)
+    let mut sheds = |now, method| {
+        queue.sheds_unread(ms(now), id(0, 0).connection, backlog.unread(|| ms(now)).unwrap(), ms(2_000), method)
     };
-    assert_eq!([sheds(1_400, true), sheds(1_600, false), sheds(1_600, true)], [false, false, true]);
+    let results = [sheds(1_400, Method::Write), sheds(1_600, Method::Read), sheds(1_600, Method::Write)];
+    assert_eq!(results, [false, false, true]);
     (17..=4_096).for_each(|stream| backlog.on_upload_ended(stream));
     assert_eq!(backlog.unread(|| ms(9_000)), None);
 }

@@ -17,9 +17,13 @@
 //! ```
 //!
 //! The window is in one of four [`State`]s. It is `Open` while proposals are on time. When one is late, the load of its
-//! round tells why. With next to no load, the pipeline is `Stalled` and the base latency has risen, so writes still
-//! pass. Otherwise they wait, and the window is `Draining` until a proposal has measured the base latency alone. It is
-//! then `Limited` by the control law, and drains again every few seconds while writes wait.
+//! round tells why. If the load cannot explain the delay, the pipeline is `Stalled` and the base latency has risen, so
+//! writes still pass. Otherwise they wait, and the window is `Draining` until a proposal has measured the base latency
+//! alone. It is then `Limited` by the control law, and drains again every few seconds while writes wait.
+//!
+//! One late round with a load cannot show whether the bandwidth or the base latency is the cause. The window then
+//! assumes [`BYTES_PER_SECOND_USUAL`], unless the previous round has shown less. If that is wrong, light clients wait
+//! behind the start of a flood, as they do on etcd. The opposite mistake would hold back writes that etcd serves.
 //!
 //! # Invariants
 //!
@@ -44,6 +48,10 @@ const BASE_FACTOR: u32 = 3;
 const SIZE_MIN: u64 = 32 << 10;
 /// The slowest pipeline that can keep the target with the smallest window. A round that takes longer is stalled.
 const BYTES_PER_SECOND_MIN: u64 = SIZE_MIN * 1_000 / QUEUEING_MAX.as_millis() as u64;
+/// Almost every pipeline is faster than this, which is about a thousand small writes per second.
+const BYTES_PER_SECOND_USUAL: u64 = 1 << 20;
+/// The duration of a round with less load is mostly noise, so it shows no bandwidth.
+const MEASURABLE_LOAD_MIN: u64 = SIZE_MIN / 4;
 /// With less in flight, the pipeline counts as empty. It leaves the rest of [`SIZE_MIN`] for probes and light clients.
 const DRAINED: u64 = SIZE_MIN * 3 / 8;
 /// As in TCP, an additive increase lets the members' windows converge to equal shares.
@@ -52,8 +60,8 @@ const INCREMENT: u64 = SIZE_MIN / 8;
 const GROWTH_MAX: u64 = 4;
 /// A drain idles the pipeline for about one base latency, so this keeps its cost at a few percent.
 const DRAIN_INTERVAL_MIN: Duration = Duration::from_secs(2);
-/// A write needs two syncs in a row, so with longer ones it hardly finishes within the request timeout of 7 s.
-const STALL_MAX: Duration = Duration::from_millis(3_250);
+/// The request timeout. With longer rounds no write finishes in time, whatever the window does.
+const STALL_MAX: Duration = Duration::from_secs(7);
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum State {
@@ -82,6 +90,26 @@ struct LogView {
     commit: u64,
     committed_at: Duration,
     round: Round,
+    /// The base latency when the round began. A stall raises the window's base latency while it lasts.
+    base: Duration,
+    /// The bandwidth that the previous round has shown, if any.
+    bytes_per_second: Option<u64>,
+}
+
+impl LogView {
+    /// Ends the round.
+    fn on_committed(&mut self, now: Duration, base: Duration) {
+        let transfer_time = now.saturating_sub(self.round.since + base);
+        let is_measurable = MEASURABLE_LOAD_MIN <= self.round.load;
+        self.bytes_per_second = is_measurable.then(|| scale(self.round.load, Duration::from_secs(1), transfer_time));
+        self.committed_at = now;
+    }
+
+    /// The cost that the pipeline is expected to complete in this time. A measurement is halved, because it varies.
+    fn expected_bytes_in(&self, time: Duration) -> u64 {
+        let measured = self.bytes_per_second.map_or(u64::MAX, |rate| rate / 2);
+        scale(measured.min(BYTES_PER_SECOND_USUAL), time, Duration::from_secs(1))
+    }
 }
 
 #[derive(Debug, Default)]
@@ -94,6 +122,7 @@ pub(super) struct Window {
     probes: Probes,
     drain: Option<Drain>,
     drained_at: Option<Duration>,
+    applied_at: Duration,
 }
 
 impl Window {
@@ -123,7 +152,7 @@ impl Window {
 
     pub(super) fn state(&self, now: Duration) -> State {
         let round = self.pipeline.round();
-        let makes_progress = now < round.since.max(self.log.committed_at) + STALL_MAX;
+        let makes_progress = self.time_without_progress(now) < STALL_MAX;
         let is_on_time = makes_progress && self.pipeline.age(now) < self.on_time_latency_max();
         if self.is_stall(now, round) {
             State::Stalled
@@ -136,14 +165,26 @@ impl Window {
         }
     }
 
+    /// How long the proposals in flight have waited for a commit or a completion.
+    pub(super) fn time_without_progress(&self, now: Duration) -> Duration {
+        now.saturating_sub(self.pipeline.round().since.max(self.log.committed_at))
+    }
+
+    pub(super) const fn applied_at(&self) -> Duration {
+        self.applied_at
+    }
+
     /// Whether the time that a round has taken so far is base latency.
     fn is_stall(&self, now: Duration, round: Round) -> bool {
         if mutated!(WindowIgnoresBaseLatency) {
             return false;
         }
         let duration = now.saturating_sub(round.since);
-        let exceeds_load = round.load < scale(BYTES_PER_SECOND_MIN, duration, Duration::from_secs(1));
-        exceeds_load && (ON_TIME_MAX..STALL_MAX).contains(&duration) && self.was_idle_before(round)
+        let is_light = round.load < scale(BYTES_PER_SECOND_MIN, duration, Duration::from_secs(1));
+        let beyond_base = duration.saturating_sub(self.log.base.max(ON_TIME_MAX));
+        let is_slower_than_expected = round.load < self.log.expected_bytes_in(beyond_base);
+        let is_unexplained = is_light || is_slower_than_expected;
+        is_unexplained && (ON_TIME_MAX..STALL_MAX).contains(&duration) && self.was_idle_before(round)
     }
 
     /// After a heavy load, a throttled disk delays a light round too.
@@ -155,10 +196,11 @@ impl Window {
     /// writes that pass meanwhile make the next round heavy, so that round could not show it.
     pub(super) fn observe(&mut self, now: Duration, commit: u64, log_load: u64) {
         if commit != self.log.commit {
-            self.log.committed_at = now;
+            self.log.on_committed(now, self.base);
         }
         if commit != self.log.commit || self.log.round.load == 0 {
             self.log.round.since = now;
+            self.log.base = self.base;
         }
         self.log.commit = commit;
         self.log.round.load = log_load;
@@ -261,6 +303,7 @@ impl Window {
 
     /// `waiting` is the number of waiting writes.
     pub(super) fn on_completed(&mut self, now: Duration, slot: Slot, waiting: u64) {
+        self.applied_at = now;
         let round = self.pipeline.round();
         let Some(interval) = self.pipeline.acknowledge(now, slot) else { return };
         let latency = now.saturating_sub(slot.sent_at);

@@ -1,16 +1,31 @@
 //! Holds writes back while the window of proposals is full, and rejects those that would wait too long.
 //!
-//! Invariant: a rejected write was never proposed.
+//! # The model
+//!
+//! A new write takes the first of these ways that is open to it:
+//!
+//! 1. It is proposed, if no write waits and the `window` has capacity or allows a burst.
+//! 2. It *bypasses* the queue, if its connection is light and others congest the member.
+//! 3. It is rejected, if its connection is heavy, and either memory is low or the wait would be too long.
+//! 4. It waits in the `fair_queue`. At the head, it is proposed, unless too little of its timeout is left.
+//!
+//! A connection is *heavy* once over `LIGHT_REQUESTS_MAX` of its writes wait.
+//!
+//! # Invariants
+//!
+//! - A rejected write was never proposed.
+//! - A light connection's write is not rejected on arrival.
+//! - Only a measured wait starts the shedding. A predicted one merely continues it.
 
-use alloc::collections::BTreeMap;
 use core::net::SocketAddr;
 use core::time::Duration;
 
 use super::backlog::Unread;
+use super::connections::Connections;
 use super::fair_queue::{FairQueue, Flow};
 pub use super::pipeline::Slot;
 use super::window::{State, Window};
-use super::{LIGHT_REQUESTS_MAX, RequestId, shows_overload, wait_max};
+use super::{LIGHT_REQUESTS_MAX, RequestId, TIMEOUT_MAX, shows_overload, wait_max};
 
 /// The time between two calls of [`WriteQueue::on_tick`].
 pub const TICK_INTERVAL: Duration = Duration::from_millis(20);
@@ -19,10 +34,8 @@ const OVERHEAD: u64 = 1 << 10;
 /// Light connections may pass a long queue with 125 kB per second in total, and this much of it at once.
 const BYPASS_MICROS_PER_BYTE: u64 = 8;
 const BYPASS_BURST: Duration = Duration::from_millis(200);
-const SHEDDING_HOLD: Duration = Duration::from_secs(1);
-/// A heavy connection's queue also runs empty, while its requests are shed or unread.
-const HEAVY_HOLD: Duration = Duration::from_secs(3);
-const HISTORIES_MAX: usize = 4_096;
+/// Every write passes during a stall that is no older. The writes of a longer one pile up, and delay the recovery.
+const SHORT_STALL_MAX: Duration = Duration::from_millis(3_250);
 
 #[derive(Clone, Copy, Debug)]
 pub struct Write {
@@ -30,7 +43,7 @@ pub struct Write {
     pub bytes: u64,
     /// When it reached this queue.
     pub arrived: Duration,
-    /// The time that it had left then.
+    /// The time that it had left then, up to [`TIMEOUT_MAX`].
     pub timeout: Duration,
 }
 
@@ -65,20 +78,30 @@ pub enum Memory {
     Low,
 }
 
+/// The kinds of request that can be shed before their message is read.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Method {
+    Read,
+    /// Includes all transactions.
+    Write,
+}
+
+impl Method {
+    /// The kind of a gRPC method.
+    #[must_use]
+    pub fn of(path: &[u8]) -> Option<Self> {
+        match path.strip_prefix(b"/etcdserverpb.")? {
+            b"KV/Put" | b"KV/Txn" | b"KV/DeleteRange" | b"Lease/LeaseGrant" => Some(Self::Write),
+            b"KV/Range" | b"Lease/LeaseTimeToLive" => Some(Self::Read),
+            _ => None,
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 pub enum Verdict {
     Propose(Slot),
     Reject,
-}
-
-/// What is remembered of a connection beyond its waiting writes.
-#[derive(Clone, Copy, Debug, Default)]
-struct History {
-    /// Per connection, because one client's short deadlines are no reason to reject another's requests sooner.
-    sheds_until: Duration,
-    heavy_until: Duration,
-    /// The value of `heavy_until` when a write last failed before it was proposed.
-    floods_until: Duration,
 }
 
 /// `T` wakes a write.
@@ -88,10 +111,7 @@ pub struct WriteQueue<T> {
     window: Window,
     /// The write that was proposed last.
     newest: Option<RequestId>,
-    histories: BTreeMap<SocketAddr, History>,
-    prune_at: Duration,
-    /// The latest among the histories.
-    heavy_until: Duration,
+    connections: Connections,
     /// When the allowance for passing the queue is whole again.
     bypass_full_at: Duration,
     /// `None` while no ticks are needed. A tick that is overdue shows that the member gets no CPU.
@@ -104,9 +124,7 @@ impl<T> Default for WriteQueue<T> {
             queue: FairQueue::default(),
             window: Window::default(),
             newest: None,
-            histories: BTreeMap::new(),
-            prune_at: Duration::ZERO,
-            heavy_until: Duration::ZERO,
+            connections: Connections::default(),
             bypass_full_at: Duration::ZERO,
             tick_due: None,
         }
@@ -119,12 +137,17 @@ impl<T> WriteQueue<T> {
         self.queue.length
     }
 
+    /// When a proposal was last applied. The queue drains for as long as that keeps happening.
+    #[must_use]
+    pub const fn progressed_at(&self) -> Duration {
+        self.window.applied_at()
+    }
+
     /// Decides on a new write. Without a verdict, it must [`Self::wait`].
     pub fn admit(&mut self, write: Write, memory: Memory) -> Option<Verdict> {
+        assert!(write.timeout <= TIMEOUT_MAX);
         let now = write.arrived;
-        let window = &self.window;
-        let may_pass = || window.has_capacity() || self.allows_burst(write) || window.probes().is_early_probe_due();
-        if self.waiting() == 0 && may_pass() {
+        if self.waiting() == 0 && self.may_propose_at_once(write) {
             return Some(self.propose(now, write));
         }
         self.window.on_blocked(now);
@@ -134,35 +157,54 @@ impl<T> WriteQueue<T> {
         }
         let flow = self.queue.flow(write.id.connection)?;
         // Light clients would otherwise wait for memory, before they reach this queue.
-        let is_heavy = flow.is_heavy && self.queue.has_large_share(flow);
-        let crowds_out_others = memory == Memory::Low && is_heavy;
-        (crowds_out_others || self.sheds(now, write.id.connection, write.timeout)).then_some(Verdict::Reject)
+        let crowds_out_others = memory == Memory::Low && flow.is_heavy && self.queue.has_large_share(flow);
+        if crowds_out_others || self.sheds(now, write.id.connection, write.timeout) {
+            return Some(Verdict::Reject);
+        }
+        None
+    }
+
+    fn may_propose_at_once(&self, write: Write) -> bool {
+        self.window.has_capacity() || self.allows_burst(write) || self.window.probes().is_early_probe_due()
     }
 
     /// Whether this write may be proposed although the window is full.
     fn allows_burst(&self, write: Write) -> bool {
+        let now = write.arrived;
         // Writes that are slow to apply inflate the base latency, so the window can stay open for seconds. A flood must
         // not pass it then, just because its waiting writes have all timed out or been rejected.
-        let has_flooded = write.arrived < self.history(write.id.connection).floods_until;
-        match self.window.state(write.arrived) {
-            State::Open | State::Stalled => !has_flooded,
+        if self.connections.is_flooding(now, write.id.connection) {
+            return false;
+        }
+        match self.window.state(now) {
+            State::Open | State::Stalled => self.may_outlast_stall(now, write),
             State::Draining | State::Limited => false,
         }
+    }
+
+    /// A write that is proposed during a stall probably needs as long as the stall has lasted so far.
+    fn may_outlast_stall(&self, now: Duration, write: Write) -> bool {
+        self.window.time_without_progress(now) < write.timeout.max(SHORT_STALL_MAX)
     }
 
     /// Whether this write may skip the queue. Light clients may, because even the head of the queue waits for one round
     /// trip, and on a starved CPU that can use up most of a deadline.
     fn bypasses(&mut self, write: Write) -> bool {
-        let cost = Duration::from_micros((OVERHEAD + write.bytes) * BYPASS_MICROS_PER_BYTE);
-        let full_at = self.bypass_full_at.max(write.arrived) + cost;
-        let is_long = (LIGHT_REQUESTS_MAX as u64) < self.waiting();
+        let now = write.arrived;
+        let is_queue_long = (LIGHT_REQUESTS_MAX as u64) < self.waiting();
+        let is_congested = is_queue_long || self.connections.is_any_heavy(now);
+
         // At the start of an overload, no connection is heavy yet. Their writes would delay the first drain's sample,
         // and so pass for base latency.
-        let causes_queue = |flow: &Flow<_>| flow.is_heavy || is_long && self.queue.has_large_share(flow);
-        let is_light = !self.queue.flow(write.id.connection).is_some_and(causes_queue)
-            && self.history(write.id.connection).heavy_until <= write.arrived;
-        let is_congested = is_long || write.arrived < self.heavy_until;
-        let bypasses = is_light && is_congested && full_at <= write.arrived + BYPASS_BURST;
+        let causes_queue = |flow: &Flow<_>| flow.is_heavy || is_queue_long && self.queue.has_large_share(flow);
+        let is_heavy = self.queue.flow(write.id.connection).is_some_and(causes_queue)
+            || self.connections.is_heavy(now, write.id.connection);
+
+        let cost = Duration::from_micros((OVERHEAD + write.bytes) * BYPASS_MICROS_PER_BYTE);
+        let full_at = self.bypass_full_at.max(now) + cost;
+        let has_allowance = full_at <= now + BYPASS_BURST;
+
+        let bypasses = is_congested && !is_heavy && has_allowance;
         if bypasses {
             self.bypass_full_at = full_at;
         }
@@ -174,12 +216,18 @@ impl<T> WriteQueue<T> {
         let Some(flow) = self.queue.flow(connection).filter(|flow| flow.is_heavy) else {
             return false;
         };
-        let is_shedding = now < self.history(connection).sheds_until;
-        let limit = wait_max(timeout, self.waiting(), is_shedding);
-        // Only a measured wait starts the shedding. The estimate then keeps the queue at a steady length.
-        let is_late = || flow.requests.values().take(1).any(|(_, (oldest, _))| oldest.arrived + limit < now);
-        let sheds = (is_shedding || is_late()) && Some(limit) < self.window.time_for(now, self.queue.cost_ahead(flow));
-        self.remember(now, connection, sheds, true);
+        let is_shedding = self.connections.is_shedding(now, connection);
+        let limit = wait_max(timeout, is_shedding);
+        let (_, (oldest, _)) = flow.requests.values().next().expect("no flow is empty");
+        let has_waited_too_long = oldest.arrived + limit < now;
+        let predicted_wait = self.window.time_for(now, self.queue.cost_ahead(flow));
+        let would_wait_too_long = predicted_wait.is_some_and(|wait| limit < wait);
+
+        let sheds = (is_shedding || has_waited_too_long) && would_wait_too_long;
+        self.connections.on_heavy(now, connection);
+        if sheds {
+            self.connections.on_shed(now, connection);
+        }
         sheds
     }
 
@@ -190,37 +238,16 @@ impl<T> WriteQueue<T> {
         connection: SocketAddr,
         unread: Unread,
         timeout: Duration,
-        is_write: bool,
+        method: Method,
     ) -> bool {
-        let is_shedding = now < self.history(connection).sheds_until;
-        let sheds =
-            unread.is_too_late(timeout, is_shedding) || is_write && unread.has_late_uploads(timeout, is_shedding);
+        let is_shedding = self.connections.is_shedding(now, connection);
+        let is_late_upload = method == Method::Write && unread.has_late_uploads(timeout, is_shedding);
+        let sheds = is_late_upload || unread.is_too_late(timeout, is_shedding);
         if sheds {
-            self.remember(now, connection, true, true);
+            self.connections.on_heavy(now, connection);
+            self.connections.on_shed(now, connection);
         }
         sheds
-    }
-
-    fn history(&self, connection: SocketAddr) -> History {
-        self.histories.get(&connection).copied().unwrap_or_default()
-    }
-
-    fn remember(&mut self, now: Duration, connection: SocketAddr, sheds: bool, is_heavy: bool) {
-        if self.prune_at <= now {
-            self.prune_at = now + HEAVY_HOLD;
-            self.histories.retain(|_, history| now < history.sheds_until.max(history.heavy_until));
-        }
-        if HISTORIES_MAX <= self.histories.len() && !self.histories.contains_key(&connection) {
-            return;
-        }
-        let history = self.histories.entry(connection).or_default();
-        if is_heavy {
-            self.heavy_until = now + HEAVY_HOLD;
-            history.heavy_until = self.heavy_until;
-        }
-        if sheds {
-            (history.sheds_until, history.floods_until) = (now + SHEDDING_HOLD, history.heavy_until);
-        }
     }
 
     pub fn wait(&mut self, write: Write, waiter: T) {
@@ -229,10 +256,8 @@ impl<T> WriteQueue<T> {
 
     /// The caller has left, before or after its write was proposed.
     pub fn cancel(&mut self, id: RequestId) {
-        if self.queue.remove(id).is_some()
-            && let Some(history) = self.histories.get_mut(&id.connection)
-        {
-            history.floods_until = history.heavy_until;
+        if self.queue.remove(id).is_some() {
+            self.connections.on_gave_up(id.connection);
         }
         if self.newest == Some(id) {
             self.window.on_abandoned();
@@ -286,23 +311,39 @@ impl<T> WriteQueue<T> {
 
     /// Returns the next verdict. Call it after [`Self::on_applied`] and [`Self::on_tick`].
     pub fn poll(&mut self, now: Duration) -> Option<(T, Verdict)> {
-        let (mut id, (oldest, _)) = self.queue.peek()?;
-        if self.window.has_capacity() || self.window.state(now) == State::Stalled {
-            // Under overload the oldest write is always about to time out, and serving it would help no client.
-            let is_overloaded = now < self.history(id.connection).sheds_until || self.window.time_for(now, 0).is_some();
-            let margin =
-                if is_overloaded { (3 * self.window.target()).min(oldest.timeout / 2) } else { oldest.timeout / 8 };
-            let waited = now.saturating_sub(oldest.arrived);
-            if oldest.timeout < waited + margin && (is_overloaded || shows_overload(waited, self.waiting())) {
-                self.window.on_too_late(waited);
-                self.remember(now, id.connection, true, false);
-                return self.queue.remove(id).map(|(_, waiter)| (waiter, Verdict::Reject));
-            }
-        } else {
-            // Only a write whose caller still waits reports its completion.
-            let (number, (cost, _)) = self.queue.flow(id.connection)?.requests.last_key_value()?;
-            id.number = self.window.probes().is_due(now, *cost).then_some(*number)?;
+        let (head_id, &(head, _)) = self.queue.peek()?;
+        let is_stalled = self.window.state(now) == State::Stalled && self.may_outlast_stall(now, head);
+        if !self.window.has_capacity() && !is_stalled {
+            let probe_id = self.due_probe(now, head_id.connection)?;
+            return self.serve(now, probe_id);
         }
+        if self.is_too_late(now, head) {
+            self.window.on_too_late(now.saturating_sub(head.arrived));
+            self.connections.on_shed(now, head_id.connection);
+            return self.queue.remove(head_id).map(|(_, waiter)| (waiter, Verdict::Reject));
+        }
+        self.serve(now, head_id)
+    }
+
+    /// The connection's newest write, because only a write whose caller still waits reports its completion.
+    fn due_probe(&self, now: Duration, connection: SocketAddr) -> Option<RequestId> {
+        let (&number, &(cost, _)) = self.queue.flow(connection)?.requests.last_key_value()?;
+        self.window.probes().is_due(now, cost).then_some(RequestId { connection, number })
+    }
+
+    /// Whether the write at the head has too little time left. Under overload it is always about to time out, and
+    /// serving it would help no client.
+    fn is_too_late(&self, now: Duration, write: Write) -> bool {
+        let waited = now.saturating_sub(write.arrived);
+        let is_saturated = self.window.time_for(now, 0).is_some();
+        if is_saturated || self.connections.is_shedding(now, write.id.connection) {
+            let time_needed = (3 * self.window.target()).min(write.timeout / 2);
+            return write.timeout < waited + time_needed;
+        }
+        write.timeout * 7 / 8 < waited && shows_overload(waited, self.waiting())
+    }
+
+    fn serve(&mut self, now: Duration, id: RequestId) -> Option<(T, Verdict)> {
         let (write, waiter) = self.queue.serve(id)?;
         Some((waiter, self.propose(now, write)))
     }

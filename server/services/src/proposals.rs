@@ -18,6 +18,7 @@ use detcd_io::member_state::MemberState;
 use detcd_io::mutants::mutated;
 use detcd_io::stats::ops::Op;
 use detcd_io::store::backend::Backend;
+use tokio::time::timeout;
 use tonic::Status;
 
 use crate::auth::Authorizer;
@@ -25,6 +26,7 @@ use crate::context::ServerContext;
 use crate::permit::WritePermit;
 use crate::read_index::{FIRST_LEADER_POLL, LEADER_POLL, back_off};
 use crate::request::caller::{Administrator, Caller};
+use crate::request::shedder::WriteTimer;
 use crate::request::timeline::Phase;
 use crate::stats::counters::ServiceCounters;
 
@@ -130,12 +132,22 @@ impl<'a, B: Backend> Proposer<'a, B> {
         let caller = permit.caller;
         caller.enter(Phase::Unanswered);
         let started = Instant::now();
-        let result = {
-            // Pinned here so that it is stored once, instead of in every future that it is passed to.
-            let proposal = pin!(self.propose_to_leader(permit, field, ticket, &payload));
-            self.wait_for_apply(proposal, caller.timeout(self.member.limits().timeout)).await
+        let mut timer = WriteTimer { since: started, timeout: caller.timeout(self.member.limits().timeout) };
+        if mutated!(TimeoutRetryable) {
+            timer.timeout = self.member.limits().election_timeout() / 2;
+        }
+        let mut pending = PendingProposal::new(self.member.driver().state(), self.member.counters());
+        let result = match self.enter_window(permit, field, &payload, &mut timer).await {
+            Some(Ok(())) => {
+                // Pinned here so that it is stored once, instead of in every future that it is passed to.
+                let proposal = pin!(self.propose_to_leader(permit, field, ticket, &payload));
+                timeout(timer.remaining(), proposal).await.ok()
+            }
+            Some(Err(status)) => Some(Err(status)),
+            None => None,
         };
         let applied = result.unwrap_or_else(|| Err(self.timeout_status(permit.stage, started)))?;
+        pending.is_applied = true;
         if let (Some(timeline), Some(times)) = (&caller.timeline, applied.times) {
             timeline.on_applied(times);
         }
@@ -184,28 +196,18 @@ impl<'a, B: Backend> Proposer<'a, B> {
                 self.wait_to_retry(stage, &mut backoff).await;
             }
         };
-        let result = self.wait_for_apply(proposal, self.member.limits().timeout).await;
-        result.unwrap_or_else(|| Err(self.timeout_status(stage, started)))
-    }
-
-    /// Returns `None` after the timeout.
-    async fn wait_for_apply<T>(
-        &self,
-        proposal: impl Future<Output = Result<T, Status>>,
-        timeout: Duration,
-    ) -> Option<Result<T, Status>> {
-        let mut pending = PendingProposal::new(self.member.driver().state(), self.member.counters());
-        if mutated!(TimeoutRetryable) {
-            let result = tokio::time::timeout(self.member.limits().election_timeout() / 2, proposal).await;
-            return Some(result.unwrap_or_else(|_| Err(Refused::DeadlineExceeded.into())));
-        }
-        let result = tokio::time::timeout(timeout, proposal).await.ok()?;
+        let mut pending = PendingProposal::new(driver.state(), self.member.counters());
+        let result = timeout(self.member.limits().timeout, proposal).await;
+        let result = result.unwrap_or_else(|_| Err(self.timeout_status(stage, started)));
         pending.is_applied = result.is_ok();
-        Some(result)
+        result
     }
 
     /// The error of a proposal that started at `started`, and has timed out at `stage`.
     fn timeout_status(&self, stage: Stage, started: Instant) -> Status {
+        if mutated!(TimeoutRetryable) {
+            return Refused::DeadlineExceeded.into();
+        }
         match stage {
             // Clients retry these two errors, so only a write that was never proposed may get them.
             Stage::AwaitsLeader => Refused::DeadlineExceeded.into(),
@@ -248,7 +250,41 @@ impl<'a, B: Backend> Proposer<'a, B> {
         self.member.driver().state().leader().is_none() && !self.member.driver().is_closed()
     }
 
-    /// Waits for the window, and then proposes until the driver accepts the write or refuses it for good.
+    fn is_urgent(&self, field: Field) -> bool {
+        field == Field::LeaseRevoke && self.member.limits().prioritize_revokes
+    }
+
+    /// Waits for the window of proposals, if this write is subject to it. Returns `None` after the timeout.
+    async fn enter_window(
+        &self,
+        permit: &mut WritePermit<'a, B>,
+        field: Field,
+        payload: &Bytes,
+        timer: &mut WriteTimer,
+    ) -> Option<Result<(), Status>> {
+        let shedder = self.member.shedder();
+        let is_data =
+            matches!(field, Field::Put | Field::Txn | Field::DeleteRange | Field::LeaseGrant | Field::LeaseRevoke);
+        let may_wait = is_data && !self.is_urgent(field) && shedder.is_enabled();
+        let mut window_slot = None;
+        if let Some(request) = permit.caller.sheddable.filter(|_| may_wait) {
+            // In the write queue, the wait for an election would pass for an overload.
+            if self.lacks_leader() {
+                permit.stage = Stage::AwaitsLeader;
+                let mut backoff = FIRST_LEADER_POLL;
+                timeout(timer.remaining(), self.wait_to_retry(permit.stage, &mut backoff)).await.ok()?;
+            }
+            let log_round = self.member.driver().state().log_round();
+            match shedder.admit_write(request, payload.len(), log_round, timer).await? {
+                Ok(slot) => window_slot = Some(slot),
+                Err(status) => return Some(Err(status)),
+            }
+        }
+        permit.begin(window_slot, payload);
+        Some(Ok(()))
+    }
+
+    /// Proposes until the driver accepts the write or refuses it for good.
     async fn propose_to_leader(
         &self,
         permit: &mut WritePermit<'a, B>,
@@ -256,22 +292,9 @@ impl<'a, B: Backend> Proposer<'a, B> {
         ticket: Ticket,
         payload: &Bytes,
     ) -> Result<Applied, Status> {
-        let (driver, shedder) = (self.member.driver(), self.member.shedder());
-        let is_urgent = field == Field::LeaseRevoke && self.member.limits().prioritize_revokes;
-        let is_data =
-            matches!(field, Field::Put | Field::Txn | Field::DeleteRange | Field::LeaseGrant | Field::LeaseRevoke);
+        let driver = self.member.driver();
+        let is_urgent = self.is_urgent(field);
         let mut backoff = FIRST_LEADER_POLL;
-        let mut window_slot = None;
-        if let Some(request) = permit.caller.sheddable.filter(|_| is_data && !is_urgent && shedder.is_enabled()) {
-            // In the write queue, the wait for an election would pass for an overload.
-            if self.lacks_leader() {
-                permit.stage = Stage::AwaitsLeader;
-                self.wait_to_retry(permit.stage, &mut backoff).await;
-            }
-            window_slot = Some(shedder.admit_write(request, payload.len(), driver.state().log_round()).await?);
-        }
-        permit.begin(window_slot, payload);
-
         loop {
             permit.stage = Stage::Submitted;
             let result = match &permit.caller.receipt {

@@ -11,6 +11,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::runtime::Builder;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
+use tonic::Code;
 use tonic::transport::Channel;
 
 use crate::cluster::Cluster;
@@ -102,7 +103,7 @@ async fn rejects_revocations_during_flood(gate: &str) -> bool {
     const PAIRS: usize = 256;
     const REJECTED_WRITES: usize = 32;
     let is_too_many = |status: &tonic::Status| status.message() == "etcdserver: too many requests";
-    // Without deadlines, because an h2 client closes its connection after 1,024 responses that came too late.
+    // The flood has no deadlines, because an h2 client closes its connection after 1,024 responses that came too late.
     let cluster = Cluster::start_with_flags(1, &["--log-level=error", gate]).await;
     let node = &cluster.nodes[0];
     for number in 0..200 {
@@ -120,8 +121,11 @@ async fn rejects_revocations_during_flood(gate: &str) -> bool {
         assert!(started.elapsed() < TIMEOUT, "the member was never overloaded, so the test is inconclusive");
         while pairs.len() < PAIRS {
             let (mut kv, mut leases) = (KvClient::new(channel.clone()), LeaseClient::new(channel.clone()));
-            let revoke = pb::LeaseRevokeRequest { id: 7 };
-            pairs.spawn(async move { tokio::join!(kv.put(put("beside".to_owned())), leases.lease_revoke(revoke)) });
+            let mut write = tonic::Request::new(put("beside".to_owned()));
+            let mut revoke = tonic::Request::new(pb::LeaseRevokeRequest { id: 7 });
+            write.set_timeout(2 * DEADLINE);
+            revoke.set_timeout(2 * DEADLINE);
+            pairs.spawn(async move { tokio::join!(kv.put(write), leases.lease_revoke(revoke)) });
         }
         let (put_result, revoke_result) = pairs.join_next().await.unwrap().unwrap();
         let status = revoke_result.unwrap_err();
@@ -129,7 +133,7 @@ async fn rejects_revocations_during_flood(gate: &str) -> bool {
             return true;
         }
         // On a busy machine, an admitted request may time out.
-        if status.message() == "etcdserver: request timed out" {
+        if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) {
             continue;
         }
         // Only apply detects a missing lease, so the request went through the Raft log.

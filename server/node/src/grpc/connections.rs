@@ -210,7 +210,7 @@ async fn serve_connection(
     let takeover = Takeover::default();
     let request_takeover = takeover.clone();
     let shedder = handlers.grpc.as_ref().and_then(|grpc| grpc.shedder.clone()).filter(|shedder| shedder.is_enabled());
-    let client = shedder.map(|shedder| ClientConnection { shedder, address: remote_address, socket: output.clone() });
+    let client = shedder.map(|shedder| ClientConnection::new(shedder, remote_address, output.clone()));
     let header_meter = Arc::<HeadMeter>::default();
     let input = MeteredHeads::new(output.clone(), Arc::clone(&header_meter), handlers.memory.clone(), buffers);
     let input = FilteredInput::new(input, client.clone().map(FrameShedder::new));

@@ -14,7 +14,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, Request, Response};
 use detcd_common::status;
 use detcd_io::handle::ProposeError;
-use detcd_services::request::shedder::{Method, Shedder};
+use detcd_services::request::shedder::{Head, Method, RenewedTtl, Shedder};
 use detcd_services::request::timeout;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
@@ -29,6 +29,7 @@ use crate::h2::write_buffer::BufferedSocket;
 #[cfg(test)]
 mod tests;
 
+const KEEP_ALIVE_PATH: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// A trailers-only response that does not touch the dynamic table. It starts with status 200 and the content type.
 const REJECTION: &[u8] =
@@ -54,11 +55,19 @@ pub(crate) struct ClientConnection {
     pub(crate) shedder: Arc<Shedder>,
     pub(crate) address: SocketAddr,
     pub(crate) socket: BufferedSocket,
+    renewed_ttl: RenewedTtl,
 }
 
 impl ClientConnection {
+    pub(crate) fn new(shedder: Arc<Shedder>, address: SocketAddr, socket: BufferedSocket) -> Self {
+        Self { shedder, address, socket, renewed_ttl: RenewedTtl::default() }
+    }
+
     /// Decides on a request that h2 has read. If it is served, it learns how long it has waited.
     pub(crate) fn sheds_request(&self, request: &mut Request<Incoming>) -> bool {
+        if request.uri().path() == KEEP_ALIVE_PATH {
+            request.extensions_mut().insert(self.renewed_ttl.clone());
+        }
         let Some(method) = self.may_shed().then(|| Method::of(request.uri().path().as_bytes())).flatten() else {
             return false;
         };
@@ -73,7 +82,7 @@ impl Host for ClientConnection {
     }
 
     fn sheds(&self, method: Method, timeout: Option<Duration>) -> bool {
-        self.shedder.sheds(self.address, method, timeout, self.socket.unread())
+        self.shedder.sheds(self.address, &self.renewed_ttl, Head { method, timeout, unread: self.socket.unread() })
     }
 
     fn send(&self, frames: &[u8], requests: u32, bytes: u32) {

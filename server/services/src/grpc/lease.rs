@@ -158,10 +158,9 @@ impl<B: Backend> Lease for LeaseService<B> {
         };
         let (responses, stream) = mpsc::channel(KEEP_ALIVES_MAX);
         let member = self.member.clone();
-        let requests = request.into_inner();
         task::spawn(async move {
             if let Err(status) =
-                member.until_shutdown(keep_alive::serve(&member, &caller, &call, requests, &responses)).await
+                member.until_shutdown(keep_alive::serve(&member, &caller, &call, request, &responses)).await
             {
                 // The client may have disconnected.
                 let _ = responses.send(Err(status)).await;

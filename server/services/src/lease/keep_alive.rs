@@ -14,7 +14,7 @@ use detcd_proto::etcdserverpb as pb;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::sync::mpsc;
-use tonic::{Status, Streaming};
+use tonic::{Request, Status, Streaming};
 
 use super::Leases;
 use super::pipeline::{Pipeline, Position};
@@ -22,6 +22,7 @@ use crate::context::ServerContext;
 use crate::peers::renewals::{Lane, Ttls};
 use crate::request::caller::Caller;
 use crate::request::diversion::StreamCall;
+use crate::request::shedder::RenewedTtl;
 
 /// Unanswered batches of one stream, and the renewals in each. At the limit, the stream reads no more requests.
 const BATCHES_MAX: usize = 32;
@@ -69,10 +70,11 @@ pub(crate) async fn serve<B: Backend>(
     member: &ServerContext<B>,
     caller: &Caller,
     call: &StreamCall,
-    stream: Streaming<pb::LeaseKeepAliveRequest>,
+    request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     responses: &mpsc::Sender<Result<pb::LeaseKeepAliveResponse, Status>>,
 ) -> Result<(), Status> {
-    let mut requests = Requests { stream, end: None };
+    let renewed_ttl = request.extensions().get::<RenewedTtl>().cloned().unwrap_or_default();
+    let mut requests = Requests { stream: request.into_inner(), end: None };
     let mut unanswered = Unanswered::default();
     let mut attempts = FuturesUnordered::new();
     loop {
@@ -88,7 +90,9 @@ pub(crate) async fn serve<B: Backend>(
             biased;
             permit = responses.reserve(), if unanswered.pipeline.has_released() => {
                 let Ok(permit) = permit else { return Ok(()) };
-                permit.send(Ok(unanswered.next_response()));
+                let response = unanswered.next_response();
+                renewed_ttl.on_renewed(response.ttl);
+                permit.send(Ok(response));
             }
             Some((attempt, result)) = attempts.next() => {
                 let next = unanswered.on_result(attempt, result);

@@ -8,10 +8,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use detcd_core::admission::{Outcome, Refusal};
-use detcd_core::overload::RequestId;
 use detcd_core::overload::backlog::Unread;
 use detcd_core::overload::lists::ListTurns;
+pub use detcd_core::overload::writes::Method;
 use detcd_core::overload::writes::{LogRound, Memory, Slot, TICK_INTERVAL, Verdict, Write, WriteQueue};
+use detcd_core::overload::{RequestId, TIMEOUT_MAX};
 use detcd_core::policy::{Policies, Policy};
 use detcd_io::clock::Instant;
 use detcd_io::codec::entry;
@@ -58,23 +59,38 @@ impl Queue {
     }
 }
 
-/// The methods that can be shed before their message is read.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Method {
-    Read,
-    /// Includes all transactions.
-    Write,
+/// The shortest TTL that a connection has renewed. It is an extension of the connection's keep-alive requests.
+#[derive(Clone, Debug)]
+pub struct RenewedTtl {
+    seconds: Arc<AtomicU64>,
 }
 
-impl Method {
-    #[must_use]
-    pub fn of(path: &[u8]) -> Option<Self> {
-        match path.strip_prefix(b"/etcdserverpb.")? {
-            b"KV/Put" | b"KV/Txn" | b"KV/DeleteRange" | b"Lease/LeaseGrant" => Some(Self::Write),
-            b"KV/Range" | b"Lease/LeaseTimeToLive" => Some(Self::Read),
-            _ => None,
+impl Default for RenewedTtl {
+    fn default() -> Self {
+        Self { seconds: Arc::new(AtomicU64::new(u64::MAX)) }
+    }
+}
+
+impl RenewedTtl {
+    pub(crate) fn on_renewed(&self, ttl_seconds: i64) {
+        // An expired lease has a TTL of 0.
+        if let Ok(seconds @ 1..) = u64::try_from(ttl_seconds) {
+            self.seconds.fetch_min(seconds, Ordering::Relaxed);
         }
     }
+
+    /// Renewals wait behind the connection's unread requests. Clients send them with two thirds of the TTL left.
+    fn unread_timeout(&self) -> Duration {
+        Duration::from_secs(self.seconds.load(Ordering::Relaxed)) / 2
+    }
+}
+
+/// What is known of a request before its message is read.
+#[derive(Clone, Copy, Debug)]
+pub struct Head {
+    pub method: Method,
+    pub timeout: Option<Duration>,
+    pub unread: Option<Unread>,
 }
 
 /// A client's request that may be shed.
@@ -95,6 +111,20 @@ impl Sheddable {
     }
 }
 
+/// The request timeout of a write. It restarts whenever a proposal is applied while the write waits in the queue,
+/// because it is meant to detect a cluster that makes no progress.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct WriteTimer {
+    pub(crate) since: Instant,
+    pub(crate) timeout: Duration,
+}
+
+impl WriteTimer {
+    pub(crate) fn remaining(self) -> Duration {
+        self.timeout.saturating_sub(self.since.elapsed())
+    }
+}
+
 /// A read that may need several steps.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LargeRead {
@@ -111,8 +141,6 @@ impl LargeRead {
 
 #[derive(Clone, Debug, Default)]
 pub struct Rejections {
-    /// By [`Queue`].
-    pub totals: [u64; 3],
     /// The count and the last time, for the hosts with a recent rejection.
     pub hosts: BTreeMap<IpAddr, (u64, Instant)>,
 }
@@ -171,6 +199,10 @@ impl<F: FnMut()> Drop for OnDrop<F> {
     fn drop(&mut self) {
         self.0();
     }
+}
+
+fn limit(timeout: Option<Duration>) -> Duration {
+    timeout.map_or(TIMEOUT_MAX, |timeout| timeout.min(TIMEOUT_MAX))
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -245,11 +277,11 @@ impl Shedder {
     }
 
     /// Decides from its headers alone whether to reject a request, and counts that rejection.
-    pub fn sheds(&self, client: SocketAddr, method: Method, timeout: Option<Duration>, unread: Option<Unread>) -> bool {
-        let (now, timeout) = (self.epoch.elapsed(), self.limit(timeout));
-        if unread.is_some_and(|unread| {
-            lock(&self.writes).sheds_unread(now, client, unread, timeout, method == Method::Write)
-        }) {
+    pub fn sheds(&self, client: SocketAddr, renewed: &RenewedTtl, head: Head) -> bool {
+        let Head { method, unread, .. } = head;
+        let (now, timeout) = (self.epoch.elapsed(), limit(head.timeout));
+        let unread_timeout = timeout.min(renewed.unread_timeout());
+        if unread.is_some_and(|unread| lock(&self.writes).sheds_unread(now, client, unread, unread_timeout, method)) {
             self.record(Queue::Connection, client);
             return true;
         }
@@ -261,15 +293,16 @@ impl Shedder {
         sheds
     }
 
-    /// Waits until a write may be proposed.
+    /// Waits until a write may be proposed. Returns `None` if it times out.
     pub(crate) async fn admit_write(
         &self,
         request: Sheddable,
         bytes: usize,
         log_round: LogRound,
-    ) -> Result<PendingWrite<'_>, Status> {
+        timer: &mut WriteTimer,
+    ) -> Option<Result<PendingWrite<'_>, Status>> {
         let (id, now) = (self.new_id(request.connection), Instant::now());
-        let timeout = self.limit(request.deadline.map(|deadline| deadline.saturating_duration_since(now)));
+        let timeout = limit(request.deadline.map(|deadline| deadline.saturating_duration_since(now)));
         let memory = if self.memory.is_nearly_exhausted(Consumer::Requests) { Memory::Low } else { Memory::Enough };
         let verdict = {
             let write = Write { id, bytes: bytes as u64, arrived: now - self.epoch, timeout };
@@ -288,16 +321,33 @@ impl Shedder {
         let mut pending = PendingWrite { shedder: self, id: Some(id), slot: Slot::default() };
         let verdict = match verdict {
             Ok(verdict) => verdict,
-            Err(receiver) => receiver.await.expect("only a verdict or a cancellation removes a waiter"),
+            // Boxed, so that it does not enlarge the future of every write.
+            Err(receiver) => Box::pin(self.wait_for_verdict(receiver, timer)).await?,
         };
         match verdict {
             Verdict::Propose(slot) => {
                 pending.slot = slot;
-                Ok(pending)
+                Some(Ok(pending))
             }
             Verdict::Reject => {
                 self.record(Queue::Writes, id.connection);
-                Err(refusal::status_of(Refusal::WriteQueue))
+                Some(Err(refusal::status_of(Refusal::WriteQueue)))
+            }
+        }
+    }
+
+    async fn wait_for_verdict(
+        &self,
+        mut receiver: oneshot::Receiver<Verdict>,
+        timer: &mut WriteTimer,
+    ) -> Option<Verdict> {
+        loop {
+            let result = tokio::time::timeout(timer.remaining(), &mut receiver).await;
+            timer.since = timer.since.max(self.epoch + lock(&self.writes).progressed_at());
+            match result {
+                Ok(verdict) => return Some(verdict.expect("only a verdict or a cancellation removes a waiter")),
+                Err(_) if timer.remaining().is_zero() => return None,
+                Err(_) => {}
             }
         }
     }
@@ -335,10 +385,6 @@ impl Shedder {
         Ok(())
     }
 
-    fn limit(&self, timeout: Option<Duration>) -> Duration {
-        timeout.map_or(self.request_timeout, |timeout| timeout.min(self.request_timeout))
-    }
-
     fn new_id(&self, connection: SocketAddr) -> RequestId {
         RequestId { connection, number: self.numbers.fetch_add(1, Ordering::Relaxed) }
     }
@@ -347,7 +393,6 @@ impl Shedder {
         assert!(self.is_enabled, "a request was shed although load shedding is disabled");
         self.memory.gate_refusals().count(queue.refusal());
         let (host, now, mut rejections) = (client.ip().to_canonical(), Instant::now(), lock(&self.rejections));
-        rejections.totals[queue as usize] += 1;
         if let Some((count, last)) = rejections.hosts.get_mut(&host).filter(|(_, last)| now < *last + REPORT_PERIOD) {
             (*count, *last) = (*count + 1, now);
             return;
@@ -372,6 +417,15 @@ mod tests {
         assert_eq!(shedder.rejections().hosts.len(), HOSTS_MAX);
         tokio::time::advance(REPORT_PERIOD).await;
         shedder.record(Queue::Lists, UNKNOWN_CLIENT);
-        assert_eq!((shedder.rejections().hosts.len(), shedder.rejections().totals), (1, [0, 100, 1]));
+        assert_eq!(shedder.rejections().hosts.len(), 1);
+        assert_eq!(Queue::ALL.map(|queue| shedder.memory.gate_refusals().get(queue.refusal())), [0, 100, 1]);
+    }
+
+    #[test]
+    fn unread_requests_wait_for_at_most_half_of_the_shortest_renewed_ttl() {
+        let renewed = RenewedTtl::default();
+        assert!(TIMEOUT_MAX < renewed.unread_timeout());
+        [60, 10, 0, -1, 30].into_iter().for_each(|ttl| renewed.on_renewed(ttl));
+        assert_eq!(renewed.unread_timeout(), Duration::from_secs(5));
     }
 }

@@ -16,7 +16,7 @@ pub(super) fn add(out: &mut Families, shedder: &Shedder, refusals: &RefusalCount
     let help = "Requests that were rejected because of overload, by the queue in which they waited.";
     let mut series = out.counters("etcd_server_requests_shed_total", help);
     for queue in Queue::ALL {
-        series.count(&[("queue", queue.name())], rejections.totals[queue as usize]);
+        series.count(&[("queue", queue.name())], refusals.get(queue.refusal()));
     }
     let help = "Shed requests by client host. A series ends a minute after its last increase.";
     let mut series = out.counters("etcd_server_client_requests_shed_total", help);
