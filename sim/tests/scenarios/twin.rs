@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use detcd_core::policy::{Policies, Policy};
 use detcd_sim::cluster::twin::findings::{compare, trace};
-use detcd_sim::cluster::twin::known::KnownFailure;
 use detcd_sim::cluster::twin::situation::{Client, Disks, Fault, Library, Situation, Spell, Work};
 
 fn setting(name: &str, default: u64) -> u64 {
@@ -13,7 +12,7 @@ fn setting(name: &str, default: u64) -> u64 {
 
 /// `TWINS` is the number of seeds. With `CONTROL=1`, both twins run without policies, and every difference is noise.
 #[test]
-fn drawn_situations_show_no_new_harm() {
+fn drawn_situations_show_no_harm() {
     let (first, count) = (setting("SEED", 1), setting("TWINS", 8));
     let policies = if setting("CONTROL", 0) == 1 { Policies::ALL_DISABLED } else { Policies::ALL_ENABLED };
     let mut summary = BTreeMap::<String, usize>::new();
@@ -29,19 +28,14 @@ fn drawn_situations_show_no_new_harm() {
         *summary.entry("clients that did better with the policies, in one run".to_owned()).or_default() +=
             comparison.better_off;
         for finding in comparison.findings {
-            if let Some(failure) = KnownFailure::of(&finding) {
-                println!("seed {seed}: known failure {failure:?}: {finding}");
-                *summary.entry(format!("known failure: {failure:?}")).or_default() += 1;
-            } else {
-                println!("seed {seed}: NEW FINDING: {}", finding.shrink(policies).unwrap());
-                failed_seeds.push(seed);
-            }
+            println!("seed {seed}: FINDING: {}", finding.shrink(policies).unwrap());
+            failed_seeds.push(seed);
         }
     }
     for (name, count) in summary {
         println!("{count:6} {name}");
     }
-    assert!(failed_seeds.is_empty(), "these seeds have findings that are not known: {failed_seeds:?}");
+    assert!(failed_seeds.is_empty(), "these seeds have findings: {failed_seeds:?}");
 }
 
 const GO: Library = Library::Go { attempts: 100 };
@@ -78,6 +72,13 @@ fn assert_no_harm(situation: &Situation) {
     let findings = compare(situation, Policies::ALL_ENABLED).unwrap().findings;
     let report: Vec<_> = findings.iter().map(ToString::to_string).collect();
     assert!(findings.is_empty(), "{}", report.join("\n"));
+}
+
+#[test]
+fn light_writes_are_not_held_back_while_a_commit_needs_two_slow_syncs() {
+    let spells = [spell(500, 19_500, slow_disk(0, 2_809)), spell(6_550, 13_450, Fault::Stopped { member: 2 })];
+    let writer = client(Library::Plain, None, Work::Writes { per_second: 19, value_bytes: 1_685 });
+    assert_no_harm(&three_members(20_000, &spells, &[writer]));
 }
 
 #[test]

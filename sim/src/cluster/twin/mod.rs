@@ -21,14 +21,12 @@
 //! - [`experience`]: what a client saw, and when that counts as worse
 //! - `stalls`: the absolute bound
 //! - [`findings`]: reruns, the search for the cause, and shrinking
-//! - [`known`]: the findings that are not fixed yet
 
 mod clients;
 mod conditions;
 pub mod experience;
 pub mod findings;
 mod generator;
-pub mod known;
 mod run;
 pub mod situation;
 mod stalls;

@@ -11,14 +11,14 @@ const second = time.Second
 // A pin is a situation with a name. Each has shown a fault, or covers the harness.
 type pin struct {
 	name string
-	// failure is the known failure that the situation shows, until that is fixed.
-	failure string
+	// exception names the deliberate trade that the situation shows.
+	exception string
 	Situation
 }
 
-// matches reports whether the expression matches the pin's name or its known failure.
+// matches reports whether the expression matches the pin's name or its exception.
 func (p pin) matches(selected *regexp.Regexp) bool {
-	return selected.MatchString(p.name) || p.failure != "" && selected.MatchString(p.failure)
+	return selected.MatchString(p.name) || p.exception != "" && selected.MatchString(p.exception)
 }
 
 var (
@@ -161,7 +161,7 @@ var pins = append([]pin{
 		Cluster: limited(1, 512), Load: 5 * second, Spells: []Spell{{Length: 5 * second, Fault: SlowDisks, Fsync: 10 * ms}},
 		Clients: []Client{{Library: Go, Work: Work{Kind: Import, Count: 4_000, Workers: 1_000, Bytes: 20_000}}},
 	}},
-	{"load/slow-client", refused, Situation{
+	{"load/slow-client", "", Situation{
 		Cluster: Cluster{Members: 1}, Load: 3 * second,
 		Clients: []Client{{Library: Go, Cores: 0.2, Work: Work{Kind: GetBurst, Count: 30_000, Workers: 30_000}}},
 	}},
@@ -177,7 +177,11 @@ var pins = append([]pin{
 			{Library: Go, Route: OneMember, Work: Work{Kind: Puts, Count: 20, Bytes: 400}},
 		},
 	}},
-	{"load/snapshot-on-slow-disks", slowMaintenance, Situation{
+	{"load/defragment-on-slow-disks", "", Situation{
+		Cluster: three, Load: 8 * second, Spells: []Spell{{Length: 8 * second, Fault: SlowDisks, Fsync: 200 * ms}},
+		Clients: []Client{{Library: Go, Route: OneMember, Member: 1, Work: Work{Kind: Defragment, Count: 1, Bytes: 60_000_000, Start: second}}},
+	}},
+	{"load/snapshot-on-slow-disks", "", Situation{
 		Cluster: three, Load: 8 * second, Spells: []Spell{{Length: 8 * second, Fault: SlowDisks, Fsync: 1500 * ms}},
 		Clients: []Client{{Library: Go, Route: OneMember, Member: 1, Work: Work{Kind: Snapshot, Count: 1, Bytes: 11_000_000}}},
 	}},

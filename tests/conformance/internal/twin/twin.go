@@ -26,7 +26,7 @@ type Options struct {
 	// Situations are drawn from Seed on. None starts after Duration, except the first.
 	Seed     uint64
 	Duration time.Duration
-	// Pinned is a regular expression. If it is set, the pinned situations whose name or known failure matches run instead.
+	// Pinned is a regular expression. If it is set, the pinned situations whose name or exception matches run instead.
 	Pinned    string
 	Libraries []Library
 	// Subject is detcd, or etcd to measure the noise of the comparison.
@@ -63,7 +63,7 @@ func Run(ctx context.Context, options Options, dir string) (err error) {
 		fmt.Printf("%6d %s\n", c.counts[name], name)
 	}
 	if c.newFindings > 0 {
-		err = errors.Join(err, fmt.Errorf("%d findings are not on the list of known failures", c.newFindings))
+		err = errors.Join(err, fmt.Errorf("%d findings are not covered by an exception", c.newFindings))
 	}
 	return err
 }
@@ -88,12 +88,12 @@ func (c *campaign) runPinned() error {
 		if !pin.matches(selected) || lacksLibrary {
 			continue
 		}
-		known, err := c.examine(pin.name, pin.Situation)
+		excused, err := c.examine(pin.name, pin.Situation)
 		if err != nil {
 			return fmt.Errorf("%s: %w", pin.name, err)
 		}
-		if pin.failure != "" && !slices.Contains(known, pin.failure) {
-			fmt.Printf("%s: the known failure %s did not show; if it is fixed, take it off the list\n", pin.name, pin.failure)
+		if pin.exception != "" && !slices.Contains(excused, pin.exception) {
+			fmt.Printf("%s: the exception %s did not show\n", pin.name, pin.exception)
 		}
 	}
 	if len(c.counts) == 0 {
@@ -102,9 +102,9 @@ func (c *campaign) runPinned() error {
 	return nil
 }
 
-// examine compares the servers in one situation, and prints the findings. It returns the known failures that showed.
+// examine compares the servers in one situation, and prints the findings. It returns the exceptions that showed.
 // Those are not rerun, because each would cost minutes in every campaign.
-func (c *campaign) examine(name string, situation Situation) (known []string, err error) {
+func (c *campaign) examine(name string, situation Situation) (excused []string, err error) {
 	c.logs = nil
 	c.counts["situations"]++
 	fmt.Printf("%s: %v\n", name, situation)
@@ -120,10 +120,10 @@ func (c *campaign) examine(name string, situation Situation) (known []string, er
 	}
 	var candidates []Finding
 	for _, finding := range differences(situation, pair) {
-		if failure := classify(finding); failure != "" && c.Subject.Name != c.Etcd.Name {
-			fmt.Printf("%s: known failure %s: %v\n", name, failure, finding)
-			c.counts["known failure: "+failure]++
-			known = append(known, failure)
+		if exception := classify(finding); exception != "" && c.Subject.Name != c.Etcd.Name {
+			fmt.Printf("%s: exception %s: %v\n", name, exception, finding)
+			c.counts["exception: "+exception]++
+			excused = append(excused, exception)
 		} else {
 			candidates = append(candidates, finding)
 		}
@@ -138,9 +138,9 @@ func (c *campaign) examine(name string, situation Situation) (known []string, er
 		for _, dir := range c.logs {
 			err = errors.Join(err, os.RemoveAll(dir))
 		}
-		return known, err
+		return excused, err
 	}
-	return known, c.report(name, confirmed)
+	return excused, c.report(name, confirmed)
 }
 
 // report shrinks only the first finding, because the others of a situation often have the same cause.

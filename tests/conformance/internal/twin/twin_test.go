@@ -140,31 +140,28 @@ func TestShrinkingKeepsOnlyWhatTheHarmNeeds(t *testing.T) {
 	}
 }
 
-func TestKnownFailureHidesNoOtherFinding(t *testing.T) {
+func TestExceptionHidesNoOtherFinding(t *testing.T) {
 	situation := Situation{Clients: []Client{writer}}
 	classOf := func(cause string, harm Harm) string {
 		return classify(Finding{situation, 0, harm, pairWith(situation, 0, cause)})
 	}
-	if name := classOf("etcdserver: too many requests", FailedRequests); name != refused {
-		t.Errorf("a refusal is %q", name)
-	}
-	// None of these has a known cause on a healthy cluster.
-	for cause, harm := range map[string]Harm{"request timed out": FailedRequests, "there is no connection available": FailedRequests, "too many requests": LostWrite} {
+	// None of these is excused on a healthy cluster.
+	for cause, harm := range map[string]Harm{"request timed out": FailedRequests, "there is no connection available": FailedRequests, "too many requests": FailedRequests} {
 		if name := classOf(cause, harm); name != "" {
 			t.Errorf("%q passes for %s", cause, name)
 		}
 	}
 }
 
-func TestEveryKnownFailureIsPinnedAndDocumented(t *testing.T) {
+func TestEveryExceptionIsPinnedAndDocumented(t *testing.T) {
 	page, err := os.ReadFile("../../../../docs/internals/twin.md")
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, failure := range knownFailures {
-		isPinned := slices.ContainsFunc(pins, func(p pin) bool { return p.failure == failure.name })
-		if isDocumented := strings.Contains(string(page), "`"+failure.name+"`"); !isPinned || !isDocumented {
-			t.Errorf("%s: pinned %t, documented %t", failure.name, isPinned, isDocumented)
+	for _, exception := range exceptions {
+		isPinned := slices.ContainsFunc(pins, func(p pin) bool { return p.exception == exception.name })
+		if isDocumented := strings.Contains(string(page), "`"+exception.name+"`"); !isPinned || !isDocumented {
+			t.Errorf("%s: pinned %t, documented %t", exception.name, isPinned, isDocumented)
 		}
 	}
 }

@@ -1,0 +1,48 @@
+package twin
+
+import "slices"
+
+// An exception is a deliberate trade, in which a client can do worse than on etcd. Its findings are printed, but do not
+// fail a run. docs/reference/compatibility.md gives the reason for each.
+type exception struct {
+	name string
+	// matches must be as narrow as the cause allows, because it hides every finding that it accepts.
+	matches func(Finding) bool
+}
+
+const stopsAtOnce = "stopping-member-does-not-linger"
+
+var exceptions = []exception{{stopsAtOnce, Finding.followsFromAStop}}
+
+// classify returns the name of the exception that covers a finding, if there is one. Lost data is never excused.
+func classify(f Finding) string {
+	if f.Harm == LostWrite || f.Harm == Breakdown {
+		return ""
+	}
+	for _, exception := range exceptions {
+		if exception.matches(f) {
+			return exception.name
+		}
+	}
+	return ""
+}
+
+// followsFromAStop reports whether the harm can be explained by the 7 s for which etcd keeps running after SIGTERM, if it
+// has open streams. In that time it serves those streams, and it still counts toward the quorum.
+func (f Finding) followsFromAStop() bool {
+	holdsStream := func(client Client) bool {
+		return client.Work.Kind.isWatch() || client.Work.Kind == RenewedLeases || client.Work.Kind == LockWait
+	}
+	client, situation := f.Client(), f.Situation
+	return slices.ContainsFunc(situation.Spells, func(stop Spell) bool {
+		if stop.Fault != Stopped && stop.Fault != Drained || f.Harm == MissedEvent {
+			return false
+		}
+		hasNoOtherEndpoint := situation.Cluster.Members == 1 || client.Route == OneMember && client.Member == stop.Member
+		losesQuorum := situation.Cluster.Members == 3 && slices.ContainsFunc(situation.Spells, func(other Spell) bool {
+			isOut := other.Fault.stopsProcess() || other.Fault == Isolated
+			return isOut && other.Member != stop.Member && other.Start < stop.Start+7*second && stop.Start < other.Start+other.Length
+		})
+		return hasNoOtherEndpoint && holdsStream(client) || losesQuorum && slices.ContainsFunc(situation.Clients, holdsStream)
+	})
+}
