@@ -1,6 +1,7 @@
-//! Runs the write queue against a model of a disk with group commit. Times are milliseconds.
+//! Tests single decisions of the queues. Times are milliseconds.
 
-use alloc::collections::{BTreeMap, VecDeque};
+mod models;
+
 use alloc::vec::Vec;
 use core::net::SocketAddr;
 use core::time::Duration;
@@ -8,10 +9,9 @@ use core::time::Duration;
 use super::RequestId;
 use super::backlog::Backlog;
 use super::lists::{ListTurns, TURNS};
-use super::writes::{LogLoad, LogRound, Memory, Method, Slot, Verdict, Write, WriteQueue};
+use super::writes::{LogRound, Memory, Method, Slot, Verdict, Write, WriteQueue};
 
 const LIGHT: u16 = 9;
-const END: u64 = 30_000;
 
 const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -19,190 +19,6 @@ const fn ms(millis: u64) -> Duration {
 
 fn id(client: u16, number: u64) -> RequestId {
     RequestId { connection: SocketAddr::from(([10, 0, 0, 1], client)), number }
-}
-
-#[derive(Default)]
-struct Model {
-    /// They share the disk. Requests are spread evenly.
-    members: Vec<WriteQueue<u64>>,
-    /// By number, until the caller has a response or leaves.
-    open: BTreeMap<u64, Write>,
-    next_batch: Vec<(u64, Slot)>,
-    commits: u64,
-    /// With the end of each.
-    served: Vec<(Write, Duration)>,
-    failed: Vec<Write>,
-}
-
-impl Model {
-    /// `arrivals` gets the time and the open requests. `sync` gets the time and the size of a batch, and returns its
-    /// duration, or `None` to lose it.
-    fn run(
-        members: usize,
-        timeout: u64,
-        arrivals: impl Fn(u64, u64) -> u64,
-        sync: impl Fn(u64, u64) -> Option<u64>,
-    ) -> Self {
-        let (mut model, mut number, mut batch, mut synced_at) = (Self::default(), 0, Vec::<(u64, Slot)>::new(), 0);
-        model.members.resize_with(members, WriteQueue::default);
-        for now in 0..END {
-            let load = LogLoad::of(batch.len() as u64, || 1_000 * batch.len() as u64);
-            model.members.iter_mut().for_each(|queue| queue.observe(ms(now), LogRound { commit: model.commits, load }));
-            let heavy = (0..arrivals(now, model.open.len() as u64)).map(|index| ((now + index) % 6) as u16);
-            for client in heavy.chain((now % 50 == 0).then_some(LIGHT)) {
-                number += 1;
-                let write = Write { id: id(client, number), bytes: 1_000, arrived: ms(now), timeout: ms(timeout) };
-                model.open.insert(number, write);
-                match model.queue(number).admit(write, Memory::Enough) {
-                    Some(verdict) => model.on_verdict(number, verdict),
-                    None => model.queue(number).wait(write, number),
-                }
-            }
-            if synced_at <= now {
-                model.commits += batch.len() as u64;
-                for (number, slot) in core::mem::replace(&mut batch, core::mem::take(&mut model.next_batch)) {
-                    let Some(write) = model.open.remove(&number) else { continue };
-                    model.served.push((write, ms(now)));
-                    model.queue(number).on_applied(ms(now), slot);
-                    model.poll(now);
-                }
-                match sync(now, batch.len() as u64).filter(|_| !batch.is_empty()) {
-                    Some(duration) => synced_at = now + duration,
-                    None => batch.clear(),
-                }
-            }
-            model.poll(now);
-        }
-        model
-    }
-
-    fn queue(&mut self, number: u64) -> &mut WriteQueue<u64> {
-        let position = (number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as usize % self.members.len();
-        &mut self.members[position]
-    }
-
-    fn poll(&mut self, now: u64) {
-        while let Some(write) = self.open.first_entry().filter(|at| at.get().arrived + at.get().timeout <= ms(now)) {
-            let write = write.remove();
-            self.queue(write.id.number).cancel(write.id);
-            self.failed.push(write);
-        }
-        while let Some((number, verdict)) = self.members.iter_mut().find_map(|queue| queue.poll(ms(now))) {
-            self.on_verdict(number, verdict);
-        }
-    }
-
-    fn on_verdict(&mut self, number: u64, verdict: Verdict) {
-        match verdict {
-            Verdict::Propose(slot) => self.next_batch.push((number, slot)),
-            Verdict::Reject => self.failed.extend(self.open.remove(&number)),
-        }
-    }
-
-    /// The share of a capacity per second that the last 20 s have used, and the light client's failures among 600.
-    fn check_overload(&self, capacity: u64, case: impl core::fmt::Debug) {
-        let percent = self.served.iter().filter(|(_, at)| ms(10_000) <= *at).count() as u64 * 5 / capacity;
-        let light = self.failed.iter().filter(|write| write.id.connection.port() == LIGHT).count();
-        assert!(
-            70 <= percent && light <= 6,
-            "{case:?} on {}: {percent} % throughput, {light} light failures",
-            self.members.len()
-        );
-    }
-
-    /// The arrival of the last request that failed or took longer.
-    fn last_slower_than(&self, millis: u64) -> Option<Duration> {
-        let slow = self.served.iter().filter(|(write, at)| write.arrived + ms(millis) < *at).map(|(write, _)| write);
-        slow.chain(&self.failed).map(|write| write.arrived).max()
-    }
-}
-
-fn rate(now: u64, per_second: u64) -> u64 {
-    (now + 1) * per_second / 1_000 - now * per_second / 1_000
-}
-
-#[test]
-fn overloaded_disk_keeps_its_throughput_and_serves_the_light_client() {
-    for members in [1, 3] {
-        for case @ (capacity, factor, fsync) in
-            [(200, 8, 1), (1_000, 2, 1), (1_000, 8, 10), (5_000, 4, 2), (1_000, 4, 50)]
-        {
-            let arrivals = |now, _| rate(now, if now < 3_000 { capacity / 2 } else { factor * capacity });
-            let sync = |_, size| Some(fsync + size * 1_000 / capacity);
-            let peak = Model::run(members, 60_000, |_, open| 1_000_u64.saturating_sub(open), sync).served.len() as u64
-                * 1_000
-                / END;
-            Model::run(members, 2_000, arrivals, sync).check_overload(peak, case);
-        }
-    }
-}
-
-#[test]
-fn window_follows_a_disk_that_loses_its_bandwidth() {
-    for members in [1, 3] {
-        let sync = |now, size| Some(1 + if now < 3_000 { size / 20 } else { size });
-        Model::run(members, 2_000, |now, _| rate(now, 8_000), sync).check_overload(1_000, ());
-    }
-}
-
-#[test]
-fn overload_with_a_stall_ends_without_collapse() {
-    for members in [1, 3] {
-        for (start, stall) in (2_000..4_000).step_by(130).zip([500, 1_500, 3_000].into_iter().cycle()) {
-            let sync = |now, size| {
-                Some(1 + size + if (start..start + stall).contains(&now) { start + stall - now } else { 0 })
-            };
-            let mut model = Model::run(members, 2_000, |now, _| rate(now, 4_000), sync);
-            model.failed.retain(|write| ms(start + stall + 2_000) < write.arrived);
-            model.check_overload(1_000, (start, stall));
-        }
-    }
-}
-
-#[test]
-fn slow_fsync_without_a_bandwidth_limit_fails_no_write() {
-    for members in [1, 3] {
-        for case @ (per_second, fsync, timeout) in
-            [(300, 900, 3_600), (3_000, 900, 7_000), (5_000, 200, 2_000), (5_000, 70, 1_000)]
-        {
-            let model = Model::run(
-                members,
-                timeout,
-                |now, _| rate(now, per_second),
-                |now, _| Some(if now < 3_000 { 1 } else { fsync }),
-            );
-            assert_eq!(model.failed.len(), 0, "{case:?}");
-            assert!(model.last_slower_than(2 * fsync + 5) < Some(ms(3_000 + 10 * fsync)), "{case:?}");
-        }
-    }
-}
-
-#[test]
-fn burst_that_begins_with_the_first_slow_sync_is_not_held_back() {
-    for case @ (members, fsync) in [1, 3].into_iter().flat_map(|members| [80, 300, 3_000].map(|ms| (members, ms))) {
-        let arrivals = |now, _| if (3_000..4_000).contains(&now) { 50 } else { 0 };
-        let model = Model::run(members, 7_000, arrivals, |now, _| Some(if now < 2_900 { 1 } else { fsync }));
-        assert_eq!(model.last_slower_than(2 * fsync + 5), None, "{case:?}");
-    }
-}
-
-#[test]
-fn writes_that_follow_a_large_first_batch_on_a_slow_disk_are_not_held_back() {
-    for case @ (members, fsync) in [1, 3].into_iter().flat_map(|members| [800, 2_000].map(|ms| (members, ms))) {
-        let arrivals = |now, _| match now {
-            3_000 => 300,
-            3_001..6_000 => 1,
-            _ => 0,
-        };
-        let model = Model::run(members, 7_000, arrivals, |now, _| Some(if now < 3_000 { 1 } else { fsync }));
-        assert_eq!(model.last_slower_than(2 * fsync + 5), None, "{case:?}");
-    }
-}
-
-#[test]
-fn steady_heavy_load_is_not_held_back_when_the_syncs_slow_down() {
-    let model = Model::run(1, 7_000, |_, _| 20, |now, _| Some(if now < 3_000 { 1 } else { 500 }));
-    assert_eq!(model.last_slower_than(2 * 500 + 5), None);
 }
 
 #[test]
@@ -218,78 +34,6 @@ fn delay_of_a_member_that_gets_no_cpu_is_no_stall() {
         queue.admit(write(0, 301, 2_000), Memory::Enough).is_some()
     });
     assert_eq!(passed, [true, false]);
-}
-
-#[test]
-fn load_may_jump_on_a_disk_with_a_slow_fsync() {
-    for case @ (members, fsync) in [1, 3].into_iter().flat_map(|members| [20, 45, 70, 140, 400].map(|ms| (members, ms)))
-    {
-        let model = Model::run(members, 2_000, |now, _| if now < 3_000 { 0 } else { 3 }, |_, _| Some(fsync));
-        assert_eq!(model.last_slower_than(4 * fsync), None, "{case:?}");
-    }
-}
-
-#[test]
-fn closed_loop_that_starts_with_a_slowdown_is_served() {
-    for case @ (members, start, fsync) in [(1, 0, 100), (3, 0, 100), (3, 5_000, 100), (1, 5_000, 45), (3, 5_000, 250)] {
-        let arrivals = |now, open| if now < start { 0 } else { 2_000_u64.saturating_sub(open).min(10) };
-        let model = Model::run(members, 4_000, arrivals, |now, _| Some(if now < start { 1 } else { fsync }));
-        assert!(model.failed.is_empty() && model.last_slower_than(3 * fsync) < Some(ms(start + 2_000)), "{case:?}");
-    }
-}
-
-#[test]
-fn closed_loop_and_burst_see_no_rejection() {
-    for members in [1, 3] {
-        let sync = |_, size| Some(2 + size * 2 / 3);
-        // A closed loop can gather on one member, which has only its share of the disk.
-        let timeout = 2_000 * members as u64;
-        assert_eq!(Model::run(members, timeout, |_, open| 1_000_u64.saturating_sub(open), sync).failed.len(), 0);
-        assert_eq!(Model::run(members, 7_000, |now, _| if now % 10_000 < 500 { 15 } else { 0 }, sync).failed.len(), 0);
-    }
-}
-
-#[test]
-fn burst_is_served_for_as_long_as_its_deadline_allows() {
-    let arrivals = |now, _| if (3_000..9_000).contains(&now) { 3 } else { 0 };
-    let model = Model::run(1, 25_000, arrivals, |_, size| Some(1 + size));
-    assert_eq!(model.failed.len(), 0);
-}
-
-#[test]
-fn writes_pass_while_a_commit_takes_two_slow_syncs() {
-    let model = Model::run(1, 12_000, |now, _| rate(now, 50), |now, _| Some(if now < 3_000 { 1 } else { 5_000 }));
-    assert_eq!(model.last_slower_than(2 * 5_000 + 5), None);
-}
-
-#[test]
-fn short_stall_only_delays_writes() {
-    for members in [1, 3] {
-        let sync = |now, size| Some(if (3_000..4_500).contains(&now) { 4_500 - now } else { 1 + size / 20 });
-        assert_eq!(Model::run(members, 2_000, |now, _| rate(now, 3_000), sync).failed.len(), 0);
-    }
-}
-
-#[test]
-fn latency_is_normal_soon_after_a_long_stall() {
-    for members in [1, 3] {
-        let sync = |now, size| Some(if (3_000..13_000).contains(&now) { 13_000 - now } else { 1 + size / 5 });
-        let last = Model::run(members, 2_000, |now, _| rate(now, 4_000), sync).last_slower_than(100);
-        assert!(last < Some(ms(18_000)), "{last:?}");
-    }
-}
-
-#[test]
-fn lost_proposals_do_not_block_the_window() {
-    for members in [1, 3] {
-        let model = Model::run(
-            members,
-            7_000,
-            |now, _| rate(now, 3_000),
-            |now, _| (!(3_000..4_000).contains(&now)).then_some(1),
-        );
-        assert!(model.last_slower_than(150) < Some(ms(4_000)));
-    }
 }
 
 #[test]
@@ -557,57 +301,4 @@ fn turns_are_short_for_a_second_after_a_late_one() {
         [(0, true), (5, false), (500, true), (600, true), (601, false), (1_500, true), (1_501, false), (1_700, true)];
     let are_short = turns.map(|(now, has_input)| backlog.on_turn_ended(has_input, || ms(now)));
     assert_eq!(are_short, [false, false, false, true, true, true, true, false]);
-}
-
-/// Floods a member with writes that take `apply` each and time out after 1 s, beside a patient client that waits for
-/// each of its writes. Returns the most entries that waited for apply.
-fn peak_apply_backlog(apply: u64, arrivals: impl Fn(u64) -> u64) -> usize {
-    let (mut queue, mut log, mut open) = (WriteQueue::default(), VecDeque::new(), BTreeMap::new());
-    let (mut number, mut idle_at, mut peak, mut light) = (0, 0, 0, 0);
-    for now in 0..2 * END {
-        let heavy = (0..arrivals(now)).map(|index| (((now + index) % 6) as u16, 1_000));
-        let mut verdicts = Vec::new();
-        let load = if log.is_empty() { LogLoad::default() } else { LogLoad::HEAVY };
-        queue.observe(ms(now), LogRound { commit: number, load });
-        for (client, timeout) in heavy.chain((!open.contains_key(&light)).then_some((LIGHT, 25_000))) {
-            number += 1;
-            light = if client == LIGHT { number } else { light };
-            let write = Write { id: id(client, number), bytes: 500, arrived: ms(now), timeout: ms(timeout) };
-            open.insert(number, write);
-            match queue.admit(write, Memory::Enough) {
-                Some(verdict) => verdicts.push((number, verdict)),
-                None => queue.wait(write, number),
-            }
-        }
-        // The patient client's write may be older than the one that times out next.
-        while let Some(write) = open.values().take(2).find(|write| write.arrived + write.timeout <= ms(now)).copied() {
-            open.remove(&write.id.number);
-            queue.cancel(write.id);
-        }
-        match log.front() {
-            Some(&(number, slot)) if number == light || idle_at + apply <= now => {
-                open.remove(&number).inspect(|_| queue.on_applied(ms(now), slot));
-                log.pop_front();
-                idle_at = now;
-            }
-            Some(_) => {}
-            None => idle_at = now,
-        }
-        for (number, verdict) in verdicts.into_iter().chain(core::iter::from_fn(|| queue.poll(ms(now)))) {
-            match verdict {
-                Verdict::Propose(slot) => log.push_back((number, slot)),
-                Verdict::Reject => drop(open.remove(&number)),
-            }
-        }
-        peak = peak.max(log.len());
-    }
-    peak
-}
-
-#[test]
-fn flood_of_slow_writes_does_not_bypass_the_window_after_a_pause() {
-    for (length, period) in [(100, 1_000), (300, 1_400), (3_000, 4_100)] {
-        let peak = peak_apply_backlog(130, |now| u64::from(20 < now && now % period < length));
-        assert!(peak < 100, "{length} of every {period} ms: {peak} entries");
-    }
 }
