@@ -1,6 +1,7 @@
 //! Remembers for a few seconds how each connection has loaded the member.
 //!
-//! The write queue alone cannot tell: a flooding connection has no waiting writes while its requests are shed or unread.
+//! The write queue alone cannot tell: a flooding connection has no waiting writes while its requests are shed or
+//! unread.
 
 use alloc::collections::BTreeMap;
 use core::net::SocketAddr;

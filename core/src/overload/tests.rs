@@ -31,7 +31,7 @@ fn delay_of_a_member_that_gets_no_cpu_is_no_stall() {
             queue.on_tick(ms(now), LogRound::default());
         }
         queue.observe(ms(300), LogRound::default());
-        queue.admit(write(0, 301, 2_000), Memory::Enough).is_some()
+        queue.admit(large_write(301), Memory::Enough).is_some()
     });
     assert_eq!(passed, [true, false]);
 }
@@ -69,6 +69,13 @@ fn blocked_queue() -> (WriteQueue<()>, Slot) {
 
 fn large_write(now: u64) -> Write {
     Write { bytes: 1_500_000, ..write(0, now, 7_000) }
+}
+
+#[test]
+fn small_write_does_not_wait_for_a_single_burst_to_drain() {
+    let (mut queue, _) = blocked_queue();
+    assert!(queue.admit(large_write(60), Memory::Enough).is_none());
+    assert!(queue.admit(write(LIGHT, 61, 1_000), Memory::Enough).is_some());
 }
 
 #[test]

@@ -146,7 +146,7 @@ impl Window {
         2 * self.base + ON_TIME_MAX
     }
 
-    fn is_unsaturated(&self) -> bool {
+    pub(super) fn is_unsaturated(&self) -> bool {
         self.throughput.saturation() == Saturation::None
     }
 

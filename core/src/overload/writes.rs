@@ -5,7 +5,7 @@
 //! A new write takes the first of these ways that is open to it:
 //!
 //! 1. It is proposed, if no write waits and the `window` has capacity or allows a burst.
-//! 2. It *bypasses* the queue, if its connection is light and others congest the member.
+//! 2. It *bypasses* the queue, if its connection is light, unless light connections alone saturate the member.
 //! 3. It is rejected, if its connection is heavy, and either memory is low or the wait would be too long.
 //! 4. It waits in the `fair_queue`. At the head, it is proposed, unless too little of its timeout is left.
 //!
@@ -193,6 +193,8 @@ impl<T> WriteQueue<T> {
         let now = write.arrived;
         let is_queue_long = (LIGHT_REQUESTS_MAX as u64) < self.waiting();
         let is_congested = is_queue_long || self.connections.is_any_heavy(now);
+        // If light connections alone saturate the pipeline, they must queue. After a single burst they need not.
+        let is_load_of_others = is_congested || self.window.is_unsaturated();
 
         // At the start of an overload, no connection is heavy yet. Their writes would delay the first drain's sample,
         // and so pass for base latency.
@@ -204,7 +206,7 @@ impl<T> WriteQueue<T> {
         let full_at = self.bypass_full_at.max(now) + cost;
         let has_allowance = full_at <= now + BYPASS_BURST;
 
-        let bypasses = is_congested && !is_heavy && has_allowance;
+        let bypasses = is_load_of_others && !is_heavy && has_allowance;
         if bypasses {
             self.bypass_full_at = full_at;
         }

@@ -239,6 +239,18 @@ fn import_is_not_held_back_on_a_disk_that_has_just_slowed_down() {
 }
 
 #[test]
+fn light_writer_with_a_short_deadline_does_not_wait_for_an_import_on_slow_disks() {
+    let in_turn = Fault::SlowDisks { disks: Disks::InTurn { turn_millis: 1_700 }, sync_millis: 204 };
+    let spells =
+        [spell(3_100, 4_300, in_turn), spell(2_500, 200, slow_disk(2, 2_882)), spell(3_400, 3_250, slow_disk(0, 139))];
+    let writer = client(GO, Some(2), Work::Writes { per_second: 28, value_bytes: 3_242 });
+    let import = client(GO, None, Work::Import { start_millis: 4_023, puts: 1_909, value_bytes: 2_368 });
+    let clients =
+        [Client { deadline_millis: Some(1_000), ..writer }, Client { deadline_millis: Some(30_000), ..import }];
+    assert_no_harm(&Situation { compaction_millis: Some(1_000), ..three_members(12_000, &spells, &clients) });
+}
+
+#[test]
 fn import_is_not_held_back_when_the_round_trips_have_just_become_longer() {
     let import = client(GO, None, Work::Import { start_millis: 4_347, puts: 1_181, value_bytes: 4_813 });
     let links = spell(4_050, 3_950, Fault::Links { round_trip_millis: 179, bytes_per_second: None });

@@ -1,7 +1,8 @@
 //! The requests that wait for their share of the memory budget.
 //!
 //! A request waits for as long as its queue moves. What the waiting requests hold, including what HTTP/2 may buffer for
-//! them, is limited to half of the share. Only the first one in a queue is woken by a release, so a long queue is cheap.
+//! them, is limited to half of the share. Only the first one in a queue is woken by a release, so a long queue is
+//! cheap.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
