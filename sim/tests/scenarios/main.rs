@@ -24,3 +24,7 @@ mod sweep;
 mod twin;
 mod users;
 mod watch_oracle;
+
+/// Simulation runs are allocation-heavy, and each has its own thread.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
