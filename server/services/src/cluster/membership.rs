@@ -38,6 +38,8 @@ const MIN_CONNECTED_TIME: Duration = Duration::from_secs(5);
 const LEARNER_LIMIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay before retrying a request to the leader, or polling for a leader again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// For one `MoveLeader` request. Each attempt that fails delays writes by an election timeout.
+const TRANSFER_ATTEMPTS_MAX: u32 = 3;
 
 /// Changes the membership and transfers leadership.
 pub struct Members<'a, B> {
@@ -175,10 +177,19 @@ impl<'a, B: Backend> Members<'a, B> {
             return Err(Refused::BadTransferee.into());
         }
         Leases::new(self.member).checkpoint_leases().await;
-        self.start_transfer(transferee).await.map_err(|reason| status::status(status::propose_error(reason)))?;
+        self.start_transfer(transferee).await.map_err(status::from_propose_error)?;
+        let (mut attempts, mut started) = (1, Instant::now());
         while state.leader() != Some(transferee) {
             if self.member.driver().is_closed() {
                 return Err(Refused::Stopped.into());
+            }
+            // Raft aborts a transfer after one election timeout. Writes get as long again before the next attempt.
+            let is_due = 2 * self.election_timeout() <= started.elapsed() && attempts < TRANSFER_ATTEMPTS_MAX;
+            let still_leads = state.leader() == Some(self.member.identity().member);
+            if is_due && still_leads && self.member.unresponsive_for(transferee).is_none() {
+                self.start_transfer(transferee).await.map_err(status::from_propose_error)?;
+                attempts += 1;
+                started = Instant::now();
             }
             tokio::time::sleep(self.member.store().lease_settings().tick).await;
         }

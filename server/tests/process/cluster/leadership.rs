@@ -186,3 +186,19 @@ async fn killed_leader_is_replaced_without_an_election_timeout() {
     cluster.nodes[leader].kill();
     cluster.nodes[cluster.leader().await].put("after", "the kill").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn move_leader_tries_again_after_the_transferee_was_too_slow() {
+    let cluster = Cluster::start(3).await;
+    let (leader, target) = (&cluster.nodes[cluster.leader().await], &cluster.nodes[cluster.follower().await]);
+    let request = pb::MoveLeaderRequest { target_id: target.id().await };
+    target.signal(Signal::SIGSTOP);
+    leader.put("missed", "by the transferee").await;
+    let mut maintenance = leader.maintenance();
+    let transfer = tokio::spawn(async move { maintenance.move_leader(request).await });
+    leader.test_dir.wait_for_log("leadership transfer starting").await;
+    // This write waits until the first attempt is aborted.
+    leader.put("held", "until then").await;
+    target.signal(Signal::SIGCONT);
+    tokio::time::timeout(Duration::from_secs(30), transfer).await.expect("no second attempt").unwrap().unwrap();
+}
