@@ -72,12 +72,19 @@ impl Expected {
                 match read {
                     0 => self.check_ranges(channel, context).await,
                     1 => self.check_watch(channel, context).await,
-                    _ => backup(channel).await.map(|rows| assert!(rows == self.backup, "wrong backup: {context}")),
+                    _ => backup(channel).await.map(|rows| self.check_backup(&rows, context)),
                 }
             };
             successes += usize::from(matches!(tokio::time::timeout(READ_TIMEOUT, check).await, Ok(Ok(()))));
         }
         successes == 3
+    }
+
+    fn check_backup(&self, rows: &BackupRows, context: &str) {
+        let names = rows.keys().chain(self.backup.keys()).filter(|name| rows.get(name) != self.backup.get(name));
+        let wrong: Vec<_> =
+            names.map(|(table, key)| format!("{}/{}", table.escape_ascii(), key.escape_ascii())).collect();
+        assert!(wrong.is_empty(), "wrong backup: {context}: {wrong:?}");
     }
 
     async fn check_ranges(&self, channel: &Channel, context: &str) -> Result<(), Status> {
