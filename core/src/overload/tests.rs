@@ -9,7 +9,7 @@ use core::time::Duration;
 use super::RequestId;
 use super::backlog::Backlog;
 use super::lists::{ListTurns, TURNS};
-use super::writes::{LogRound, Memory, Method, Slot, Verdict, Write, WriteQueue};
+use super::writes::{LogLoad, LogRound, Memory, Method, Slot, Verdict, Write, WriteQueue};
 
 const LIGHT: u16 = 9;
 
@@ -76,6 +76,17 @@ fn small_write_does_not_wait_for_a_single_burst_to_drain() {
     let (mut queue, _) = blocked_queue();
     assert!(queue.admit(large_write(60), Memory::Enough).is_none());
     assert!(queue.admit(write(LIGHT, 61, 1_000), Memory::Enough).is_some());
+}
+
+#[test]
+fn more_small_writes_pass_at_once_while_the_log_is_idle() {
+    let passed = [LogLoad(0), LogLoad(51_000)].map(|load| {
+        let (mut queue, _) = blocked_queue();
+        queue.observe(ms(60), LogRound { commit: 0, load });
+        let retry = Write { bytes: 3_000, ..write(LIGHT, 60, 1_000) };
+        (0..100).filter(|_| queue.admit(retry, Memory::Enough).is_some()).count()
+    });
+    assert_eq!(passed, [31, 6]);
 }
 
 #[test]

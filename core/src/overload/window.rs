@@ -150,6 +150,10 @@ impl Window {
         self.throughput.saturation() == Saturation::None
     }
 
+    pub(super) const fn is_log_idle(&self) -> bool {
+        self.log.round.load == 0
+    }
+
     pub(super) fn state(&self, now: Duration) -> State {
         let round = self.pipeline.round();
         let makes_progress = self.time_without_progress(now) < STALL_MAX;

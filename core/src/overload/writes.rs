@@ -34,6 +34,9 @@ const OVERHEAD: u64 = 1 << 10;
 /// Light connections may pass a long queue with 125 kB per second in total, and this much of it at once.
 const BYPASS_MICROS_PER_BYTE: u64 = 8;
 const BYPASS_BURST: Duration = Duration::from_millis(200);
+/// The same while no entry waits for a commit or for apply. It lets a light client's retries after a stall pass at
+/// once.
+const IDLE_BYPASS_BURST: Duration = Duration::from_secs(1);
 /// Every write passes during a stall that is no older. The writes of a longer one pile up, and delay the recovery.
 const SHORT_STALL_MAX: Duration = Duration::from_millis(3_250);
 
@@ -204,7 +207,8 @@ impl<T> WriteQueue<T> {
 
         let cost = Duration::from_micros((OVERHEAD + write.bytes) * BYPASS_MICROS_PER_BYTE);
         let full_at = self.bypass_full_at.max(now) + cost;
-        let has_allowance = full_at <= now + BYPASS_BURST;
+        let burst = if self.window.is_log_idle() && !is_congested { IDLE_BYPASS_BURST } else { BYPASS_BURST };
+        let has_allowance = full_at <= now + burst;
 
         let bypasses = is_load_of_others && !is_heavy && has_allowance;
         if bypasses {
