@@ -50,6 +50,12 @@ const SIZE_MIN: u64 = 32 << 10;
 const BYTES_PER_SECOND_MIN: u64 = SIZE_MIN * 1_000 / QUEUEING_MAX.as_millis() as u64;
 /// Almost every pipeline is faster than this, which is about a thousand small writes per second.
 const BYTES_PER_SECOND_USUAL: u64 = 1 << 20;
+/// How much longer than its load explains a round must take to be a stall, if it follows a pause on a fast pipeline.
+const FIRST_STALL_MARGIN: Duration = QUEUEING_MAX.checked_div(2).unwrap();
+/// The same for any other round. Those of a flood on a slow pipeline would otherwise raise the base latency in turn.
+const FURTHER_STALL_MARGIN: Duration = Duration::from_millis(500);
+/// The highest base latency of a fast pipeline.
+const FAST_BASE_MAX: Duration = Duration::from_millis(30);
 /// The duration of a round with less load is mostly noise, so it shows no bandwidth.
 const MEASURABLE_LOAD_MIN: u64 = SIZE_MIN / 4;
 /// With less in flight, the pipeline counts as empty. It leaves the rest of [`SIZE_MIN`] for probes and light clients.
@@ -92,6 +98,8 @@ struct LogView {
     round: Round,
     /// The base latency when the round began. A stall raises the window's base latency while it lasts.
     base: Duration,
+    /// Whether the log was idle when the round began.
+    follows_pause: bool,
     /// The bandwidth that the previous round has shown, if any.
     bytes_per_second: Option<u64>,
 }
@@ -105,10 +113,12 @@ impl LogView {
         self.committed_at = now;
     }
 
-    /// The cost that the pipeline is expected to complete in this time. A measurement is halved, because it varies.
-    fn expected_bytes_in(&self, time: Duration) -> u64 {
+    /// The cost that a round of this duration is expected to complete. A measurement is halved, because it varies.
+    fn expected_bytes_in(&self, duration: Duration) -> u64 {
+        let is_first = self.follows_pause && self.base < FAST_BASE_MAX;
+        let margin = if is_first { FIRST_STALL_MARGIN } else { self.base.max(FURTHER_STALL_MARGIN) };
         let measured = self.bytes_per_second.map_or(u64::MAX, |rate| rate / 2);
-        scale(measured.min(BYTES_PER_SECOND_USUAL), time, Duration::from_secs(1))
+        scale(measured.min(BYTES_PER_SECOND_USUAL), duration.saturating_sub(margin), Duration::from_secs(1))
     }
 }
 
@@ -185,8 +195,7 @@ impl Window {
         }
         let duration = now.saturating_sub(round.since);
         let is_light = round.load < scale(BYTES_PER_SECOND_MIN, duration, Duration::from_secs(1));
-        let beyond_base = duration.saturating_sub(self.log.base.max(ON_TIME_MAX));
-        let is_slower_than_expected = round.load < self.log.expected_bytes_in(beyond_base);
+        let is_slower_than_expected = round.load < self.log.expected_bytes_in(duration);
         let is_unexplained = is_light || is_slower_than_expected;
         is_unexplained && (ON_TIME_MAX..STALL_MAX).contains(&duration) && self.was_idle_before(round)
     }
@@ -205,6 +214,7 @@ impl Window {
         if commit != self.log.commit || self.log.round.load == 0 {
             self.log.round.since = now;
             self.log.base = self.base;
+            self.log.follows_pause = self.log.round.load == 0;
         }
         self.log.commit = commit;
         self.log.round.load = log_load;

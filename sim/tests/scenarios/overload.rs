@@ -19,6 +19,11 @@ fn start_of_an_overload_does_not_inflate_the_base_latency() {
 }
 
 #[test]
+fn flood_on_a_slow_disk_does_not_pass_for_a_stall() {
+    run_scenario(58, None, TraceOutput::Discard).unwrap();
+}
+
+#[test]
 fn abandoned_large_write_does_not_stall_its_member() {
     (1..4).try_for_each(|seed| run_abandoned_write(seed, None)).unwrap();
 }

@@ -251,6 +251,14 @@ fn light_writer_with_a_short_deadline_does_not_wait_for_an_import_on_slow_disks(
 }
 
 #[test]
+fn large_writes_that_begin_with_the_first_slow_sync_are_not_held_back() {
+    let import = client(GO, Some(0), Work::Import { start_millis: 500, puts: 108, value_bytes: 85_186 });
+    let import = Client { deadline_millis: Some(1_000), ..import };
+    let slowed = three_members(12_000, &[spell(500, 11_500, slow_disks(188))], &[import]);
+    assert_no_harm(&Situation { has_metronome: false, ..slowed });
+}
+
+#[test]
 fn import_is_not_held_back_when_the_round_trips_have_just_become_longer() {
     let import = client(GO, None, Work::Import { start_millis: 4_347, puts: 1_181, value_bytes: 4_813 });
     let links = spell(4_050, 3_950, Fault::Links { round_trip_millis: 179, bytes_per_second: None });
