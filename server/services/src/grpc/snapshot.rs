@@ -88,7 +88,7 @@ pub(super) async fn send(snapshot: StoreCopy, version: String, sender: ChunkSend
     let (mut sent, mut pause) = (0, Duration::ZERO);
     // Only the end of the copy proves that its rows were intact, so the checksum must not be sent earlier.
     loop {
-        let bytes = match snapshot.read(READ_BYTES).await {
+        let bytes = match read_block(&snapshot).await {
             Ok(bytes) if bytes.is_empty() && sent == size => break,
             Ok(bytes) if bytes.is_empty() || size < sent + bytes.len() as u64 => {
                 let message = format!("the snapshot does not have its announced size of {size} bytes");
@@ -122,6 +122,19 @@ pub(super) async fn send(snapshot: StoreCopy, version: String, sender: ChunkSend
     drop(snapshot);
     let blob = Bytes::copy_from_slice(&hash.finalize());
     let _ = sender.send(Ok(pb::SnapshotResponse { header: None, remaining_bytes: 0, blob, version })).await;
+}
+
+/// Reads [`READ_BYTES`], or the rest of the snapshot. As in etcd, only the last chunk is then shorter than the others.
+async fn read_block(snapshot: &StoreCopy) -> Result<Bytes, CopyError> {
+    let mut block = Vec::with_capacity(READ_BYTES);
+    while block.len() < READ_BYTES {
+        let bytes = snapshot.read(READ_BYTES - block.len()).await?;
+        if bytes.is_empty() {
+            break;
+        }
+        block.extend_from_slice(&bytes);
+    }
+    Ok(block.into())
 }
 
 fn split_chunks(mut bytes: Bytes) -> impl Iterator<Item = Bytes> {
