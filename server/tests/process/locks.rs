@@ -226,6 +226,27 @@ async fn waiter_that_loses_its_password_or_role_is_refused_and_blocks_nobody() {
 }
 
 #[tokio::test]
+async fn lock_call_survives_a_concurrent_change_to_another_role() {
+    let directory = tempfile::tempdir().unwrap();
+    let test_dir = TestDir::new(directory.path()).with_args(&["--bcrypt-cost=4"]);
+    let (_member, _client) = test_dir.start().await;
+    grant(&test_dir, [1]).await;
+    enable_auth(&test_dir).await;
+    let (root, worker) = (token_of(&test_dir, "root").await, token_of(&test_dir, "worker").await);
+    let (mut auth, mut locks) = (AuthClient::new(channel(&test_dir)), LockClient::new(channel(&test_dir)));
+    for round in 0..100 {
+        let change = auth.role_add(with_token(pb::AuthRoleAddRequest { name: format!("role-{round}") }, &root));
+        let lock = async {
+            tokio::time::sleep(Duration::from_millis(round % 3)).await;
+            locks.lock(with_token(LockRequest { name: "job".into(), lease: 1 }, &worker)).await
+        };
+        let (changed, held) = tokio::join!(change, lock);
+        changed.unwrap();
+        locks.unlock(with_token(UnlockRequest { key: held.unwrap().into_inner().key }, &worker)).await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn lock_checks_permissions_and_wait_outlives_its_token() {
     let directory = tempfile::tempdir().unwrap();
     let test_dir = TestDir::new(directory.path()).with_args(&["--auth-token-ttl=1", "--bcrypt-cost=4"]);

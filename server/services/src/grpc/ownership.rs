@@ -63,6 +63,8 @@ use crate::watch::local::watch;
 const DEFAULT_TTL_SECONDS: i64 = 60;
 /// Delay between attempts to delete an abandoned key.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// How often one internal request is repeated because users or roles changed while it ran.
+const AUTH_RETRIES_MAX: usize = 8;
 
 /// Acquires and releases names on behalf of callers.
 pub(super) struct Owners<B> {
@@ -322,7 +324,7 @@ impl<B: Backend> Owners<B> {
     async fn repeat_until_applied(&self, caller: &Caller, request: &pb::TxnRequest) -> bool {
         while let Err(status) = self.txn(caller, request.clone()).await {
             let is_transient = matches!(status.code(), Code::Unavailable | Code::Unknown | Code::DeadlineExceeded)
-                || status.message() == status::rejected(Rejected::AuthOldRevision).1;
+                || is_auth_revision_old(&status);
             if !is_transient || self.member.driver().is_closed() {
                 return false;
             }
@@ -402,13 +404,37 @@ impl<B: Backend> Owners<B> {
         caller: &Caller,
         request: pb::RangeRequest,
     ) -> Result<(Option<KeyValue>, i64), Status> {
-        let (reply, _) = Ranges::new(&self.member).range(caller, &request::range(request), None).await?;
+        let (ranges, request) = (Ranges::new(&self.member), request::range(request));
+        let (reply, _) = self.repeat_after_auth_changes(|| ranges.range(caller, &request, None)).await?;
         Ok((reply.kvs.into_iter().next(), reply.revision))
     }
 
     async fn txn(&self, caller: &Caller, request: pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
-        KvService::new(self.member.clone()).txn_as(caller, request, None).await.map(Response::into_inner)
+        let kv = KvService::new(self.member.clone());
+        self.repeat_after_auth_changes(|| kv.txn_as(caller, request.clone(), None)).await.map(Response::into_inner)
     }
+
+    /// Any change to users or roles rejects the requests in flight, which then have no effect. A lock call makes
+    /// several, and would lose its place in the queue. So it repeats the request, with a new check of its permissions.
+    async fn repeat_after_auth_changes<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, Status>
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        for _ in 0..AUTH_RETRIES_MAX {
+            let auth_revision = self.member.store().auth().revision();
+            let result = attempt().await;
+            // If nothing has changed, the client's JWT is too old. The error makes the client log in again.
+            let has_changed = auth_revision != self.member.store().auth().revision();
+            if !(has_changed && result.as_ref().is_err_and(is_auth_revision_old)) {
+                return result;
+            }
+        }
+        attempt().await
+    }
+}
+
+fn is_auth_revision_old(status: &Status) -> bool {
+    status.message() == status::rejected(Rejected::AuthOldRevision).1
 }
 
 /// Converts the error of an internal request as etcd's Lock and Election services do: the message is kept and the code
