@@ -116,6 +116,20 @@ pub fn start_writeback(file: &fs::File, offset: u64) {
     let _ = posix_fadvise(file, offset.cast_signed(), 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
 }
 
+/// Writes the file's dirty pages to the device, and waits for that. It flushes neither the file system's journal nor
+/// the device's cache, so it is cheaper than an fsync, and makes nothing durable.
+#[expect(unsafe_code, reason = "nix does not wrap this call")]
+pub(crate) fn write_back(file: &fs::File) -> io::Result<()> {
+    let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    // SAFETY: the descriptor is open, and the call takes no pointer.
+    match Errno::result(unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) }) {
+        Ok(_) => Ok(()),
+        // Some sandboxes lack the call, or forbid it.
+        Err(Errno::ENOSYS | Errno::EPERM | Errno::EINVAL | Errno::EOPNOTSUPP) => file.sync_data(),
+        Err(errno) => Err(errno.into()),
+    }
+}
+
 /// Locks the pages of current and future mappings into memory, once they are touched.
 pub fn lock_touched_pages() -> Result<(), Errno> {
     let on_fault = MlockAllFlags::from_bits_retain(libc::MCL_ONFAULT);

@@ -43,6 +43,10 @@ pub(crate) fn unlock(_: &fs::File) {}
 
 pub fn start_writeback(_: &fs::File, _: u64) {}
 
+pub(crate) fn write_back(file: &fs::File) -> io::Result<()> {
+    file.sync_data()
+}
+
 /// Plain `mlockall` would also lock the untouched part of the store's memory map.
 pub fn lock_touched_pages() -> Result<(), Errno> {
     Err(Errno::ENOSYS)

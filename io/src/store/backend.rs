@@ -222,6 +222,17 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// its leftovers.
     fn create_sibling(&self) -> impl Future<Output = Result<Self, Fault>> + Send;
 
+    /// Lets the transactions of a sibling end without an fsync. Until [`Backend::resume_syncs`], a power loss may leave
+    /// anything in its file. No transaction may be open during either call.
+    fn defer_syncs(&self) -> Result<(), Fault> {
+        Ok(())
+    }
+
+    /// Makes all transactions durable, including later ones.
+    fn resume_syncs(&self) -> Result<(), Fault> {
+        Ok(())
+    }
+
     /// Replaces this store with `copy`, which [`Backend::create_sibling`] created, for all clones and for the next
     /// start. No commit may run concurrently. A crash leaves either the old store or the new one. After an error it is
     /// unknown which.

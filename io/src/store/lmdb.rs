@@ -257,6 +257,14 @@ impl Backend for Lmdb {
         Ok(Self::from_generation(&directory, result?))
     }
 
+    fn defer_syncs(&self) -> Result<(), Fault> {
+        self.generation().defer_syncs()
+    }
+
+    fn resume_syncs(&self) -> Result<(), Fault> {
+        self.generation().resume_syncs()
+    }
+
     async fn replace(&self, copy: Self) -> Result<(), Fault> {
         self.detach(&copy, &self.shared.directory.join("data.mdb")).await?;
         self.switch_to(copy);
@@ -288,6 +296,7 @@ impl Backend for Lmdb {
     }
 
     async fn detach(&self, copy: &Self, to: &Path) -> Result<(), Fault> {
+        assert!(!copy.generation().defers_syncs(), "a copy is durable before it is renamed");
         let directory = copy.generation().directory.clone();
         let file = directory.join("data.mdb");
         fs::rename(&file, to).map_err(Fault::disk("rename", &file))?;

@@ -1,8 +1,10 @@
 //! Copies the store into a fresh one while batches continue to be committed. Defragmentation is built on this.
 //!
-//! The copy walks the tables in order, one bounded chunk per durable transaction. Both stores are equal up to the
-//! cursor. Changes of a committed batch that lie before the cursor are applied to the copy as well, and later chunks
-//! pick up the rest. No transaction stays open between chunks, and nothing accumulates in memory.
+//! The copy walks the tables in order, one bounded chunk per transaction. Both stores are equal up to the cursor.
+//! Changes of a committed batch that lie before the cursor are applied to the copy as well, and later chunks pick up
+//! the rest. No transaction stays open between chunks, and nothing accumulates in memory.
+//!
+//! A crash discards an unfinished copy, so the copy is synced only once it has caught up.
 
 use std::time::Duration;
 
@@ -28,7 +30,7 @@ pub struct ChunkLimits {
 }
 
 impl ChunkLimits {
-    /// Takes about a millisecond including its fsync, which bounds how long a WAL fsync waits behind it.
+    /// Takes about a millisecond to reach the disk, which bounds how long a WAL fsync waits behind it.
     pub const DEFAULT: Self = Self { rows: 1_024, bytes: 256 << 10 };
 
     /// Whether a scan continues after collecting `rows` rows and `bytes` bytes.
@@ -90,6 +92,10 @@ impl<B: Backend> OnlineCopy<B> {
     pub async fn begin(store: &B) -> Result<Self, OnlineCopyError> {
         Failpoint::DefragOpenFileError.try_hit().map_err(OnlineCopyError::Copy)?;
         let copy = store.create_sibling().await.map_err(|fault| OnlineCopyError::Copy(fault.to_string()))?;
+        if let Err(fault) = copy.defer_syncs() {
+            store.discard(copy).await;
+            return Err(OnlineCopyError::Copy(fault.to_string()));
+        }
         Ok(Self { copy, cursor: Cursor::default() })
     }
 
@@ -120,7 +126,9 @@ impl<B: Backend> OnlineCopy<B> {
         if self.cursor.table().is_some() {
             return Ok(CopyProgress::More);
         }
-        self.verify(store).map(|()| CopyProgress::CaughtUp)
+        self.verify(store)?;
+        self.copy.resume_syncs().map_err(|fault| OnlineCopyError::Copy(fault.to_string()))?;
+        Ok(CopyProgress::CaughtUp)
     }
 
     /// The copy's digests describe the rows that were read, so a difference means that the store has lost some.

@@ -194,7 +194,7 @@ impl<B: Backend, D: Disk> Committer<B, D> {
             }
             let result = tokio::select! {
                 biased;
-                job = self.jobs.recv() => match job {
+                job = self.jobs.recv(), if !self.defragmenter.has_turn() => match job {
                     Some(job) => self.execute(job).await,
                     None => return,
                 },
@@ -399,9 +399,11 @@ impl<B: Backend, D: Disk> Committer<B, D> {
         if schedules_compaction {
             Failpoint::CompactAfterCommitScheduledCompact.hit();
         }
-        self.stats.commit.observe(started.elapsed());
+        let duration = started.elapsed();
+        self.stats.commit.observe(duration);
         self.scrubber.on_committed(adjustment);
         self.defragmenter.on_committed(self.store.backend(), &batch).await?;
+        self.defragmenter.start_turn(&batch, duration);
         let size = self.store.backend().size().await?;
         Ok(Some(Completion::Committed { applied: batch.applied, size }))
     }

@@ -1,8 +1,12 @@
 //! Online defragmentation: copies the store into a fresh file that then replaces it, while reads and writes continue.
 //!
 //! It runs in the committer, because the copy can replace the store only between two commits. Chunks are copied while
-//! no job is queued. Each is synced, so a WAL fsync never waits behind many dirty pages of the copy. A pause follows
-//! each chunk, and grows with clients' latency. A failed copy is removed and leaves the store unchanged.
+//! no job is queued. Each is written to the disk, so a WAL fsync never waits behind many dirty pages of the copy. A
+//! pause follows each chunk, and grows with clients' latency. A failed copy is removed and leaves the store unchanged.
+//!
+//! If fsyncs are slow, even a light load always has a commit queued, and the copy would advance by one chunk per
+//! commit. So after a small commit, the copy gets a *turn* of the same duration, in which jobs wait. A large commit
+//! gives it none, because clients may be waiting for the memory that the next commit frees.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,6 +28,8 @@ use crate::store::online_copy::{ChunkLimits, CopyPause, CopyProgress, OnlineCopy
 
 /// How often to check whether a replaced store still has readers.
 const READER_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The longest turn. A commit that has hung must not delay the next one for as long again.
+const TURN_MAX: Duration = Duration::from_secs(1);
 
 /// The result of a defragmentation, with the cause on failure.
 pub type Response = Result<(), String>;
@@ -57,6 +63,8 @@ struct Run<B> {
     requests: Vec<Request>,
     /// When the next chunk is due.
     due: Instant,
+    /// Chunks that are due before this time come before the committer's jobs.
+    turn_end: Instant,
     pace: Pace,
     started: Instant,
 }
@@ -71,6 +79,19 @@ impl<B: Backend> Defragmenter<B> {
     /// Whether a copy is running or about to start.
     pub(super) const fn needs_space(&self) -> bool {
         self.running.is_some() || !self.waiting.is_empty()
+    }
+
+    /// Whether the committer's jobs wait for the next chunk.
+    pub(super) fn has_turn(&self) -> bool {
+        self.running.as_ref().is_some_and(|run| run.due < run.turn_end)
+    }
+
+    /// Gives a running copy its turn, if the commit of `batch` was small.
+    pub(super) fn start_turn(&mut self, batch: &Batch, commit_duration: Duration) {
+        let is_small = batch.row_bytes < self.chunk_limits.bytes && batch.operations() < self.chunk_limits.rows;
+        if is_small && let Some(run) = &mut self.running {
+            run.turn_end = Instant::now() + commit_duration.min(TURN_MAX);
+        }
     }
 
     /// Waits until there is work to do. Cancel safe.
@@ -161,7 +182,7 @@ impl<B: Backend> Defragmenter<B> {
             Ok(copier) => {
                 Failpoint::DefragBeforeCopy.hit();
                 let (now, pace) = (Instant::now(), Pace::start(Arc::clone(&self.state)));
-                self.running = Some(Run { copier, requests, due: now, pace, started: now });
+                self.running = Some(Run { copier, requests, due: now, turn_end: now, pace, started: now });
             }
             Err(error) => fail_requests(requests, error)?,
         }

@@ -8,9 +8,9 @@ use std::io::ErrorKind;
 use std::ops::RangeInclusive;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use heed::{Env, EnvFlags, EnvOpenOptions, MdbError, RoTxn, RwTxn, WithoutTls};
+use heed::{Env, EnvFlags, EnvOpenOptions, FlagSetMode, MdbError, RoTxn, RwTxn, WithoutTls};
 
 use super::super::backend::{RawRow, Reserve, Size};
 use super::super::batch::{Batch, Change, Row};
@@ -63,6 +63,8 @@ pub(super) struct Generation {
     pub(super) directory: PathBuf,
     /// Whether commits skip fsync.
     pub(super) skips_fsync: bool,
+    /// Whether commits only write their pages back, because this is an unfinished copy.
+    defers_syncs: AtomicBool,
     pub(super) reserve: Reserve,
     /// How far the memory map should reach beyond the file, in bytes.
     map_slack: usize,
@@ -98,6 +100,7 @@ impl Generation {
             put_floor,
             directory,
             skips_fsync,
+            defers_syncs: AtomicBool::new(false),
             reserve,
             map_slack,
         };
@@ -153,10 +156,43 @@ impl Generation {
         let summary = checked::summary(&transaction)?;
         Failpoint::BeforeCommit.hit();
         transaction.inner.commit().map_err(self.fault("write"))?;
+        if self.defers_syncs() {
+            // An fsync of the WAL must not find many dirty pages ahead of it.
+            platform::write_back(&self.file).map_err(|error| self.fault("write")(error.into()))?;
+        }
         Failpoint::AfterCommit.hit();
         self.saved_bytes.store(summary.map_or(0, |summary| summary.saved_bytes), Ordering::Relaxed);
         self.sequence.fetch_max(sequence, Ordering::AcqRel);
         Ok(())
+    }
+
+    pub(super) fn defers_syncs(&self) -> bool {
+        self.defers_syncs.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn defer_syncs(&self) -> Result<(), Fault> {
+        if self.skips_fsync {
+            return Ok(());
+        }
+        self.set_no_sync(FlagSetMode::Enable)?;
+        self.defers_syncs.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    pub(super) fn resume_syncs(&self) -> Result<(), Fault> {
+        if !self.defers_syncs() {
+            return Ok(());
+        }
+        self.set_no_sync(FlagSetMode::Disable)?;
+        self.env.force_sync().map_err(self.fault("sync"))?;
+        self.defers_syncs.store(false, Ordering::Relaxed);
+        Ok(())
+    }
+
+    #[expect(unsafe_code, reason = "without syncs, a power loss can corrupt an LMDB file")]
+    fn set_no_sync(&self, mode: FlagSetMode) -> Result<(), Fault> {
+        // SAFETY: only one task uses a copy, and the next start removes a copy that was not synced and renamed.
+        unsafe { self.env.set_flags(EnvFlags::NO_SYNC, mode) }.map_err(self.fault("configure"))
     }
 
     pub(super) fn needs_migration(&self) -> bool {
