@@ -74,7 +74,9 @@ impl MemoryBudget {
         Self::with_usage(shares, process::usage)
     }
 
-    fn with_usage(shares: Shares, usage: fn() -> process::Usage) -> Self {
+    /// Like [`Self::new`], with another measurement of the process's memory.
+    #[must_use]
+    pub fn with_usage(shares: Shares, usage: fn() -> process::Usage) -> Self {
         let bank = Arc::new_cyclic(|bank| {
             let account = |consumer: Consumer| {
                 let lender = (shares.allows_loans() && consumer.borrows()).then(|| (Weak::clone(bank), consumer));
@@ -146,6 +148,34 @@ impl MemoryBudget {
         let account = self.account(consumer);
         account.used.store(bytes, Relaxed);
         account.update_peak(bytes);
+    }
+
+    /// The bytes that the consumer may hold beyond its share.
+    #[must_use]
+    pub fn loan(&self, consumer: Consumer) -> usize {
+        self.account(consumer).loan.load(Relaxed)
+    }
+
+    /// Borrows `bytes` for a consumer that holds no charges. Returns whether it got them.
+    #[must_use]
+    pub fn try_borrow(&self, consumer: Consumer, bytes: usize) -> bool {
+        let _loans = self.bank.loans.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_granted = self.allows_loans(consumer) && self.bank.may_lend(consumer, bytes);
+        if is_granted {
+            self.account(consumer).loan.fetch_add(bytes, SeqCst);
+        }
+        is_granted
+    }
+
+    /// Returns everything that [`Self::try_borrow`] has lent.
+    pub fn repay(&self, consumer: Consumer) {
+        self.account(consumer).loan.store(0, SeqCst);
+    }
+
+    /// Whether the consumer's share is a floor, and not a ceiling.
+    #[must_use]
+    pub fn allows_loans(&self, consumer: Consumer) -> bool {
+        self.account(consumer).lender.is_some()
     }
 
     /// A charge of zero bytes, to be grown.

@@ -2,7 +2,7 @@
 //!
 //! The budget is half of the memory limit, and most members use little of the other half. A share that was also a
 //! ceiling would refuse requests while most of the memory is free. So each share is a *floor*, which is always
-//! available, and the consumers that clients drive may take *loans* beyond it.
+//! available, and the consumers that a burst of requests can fill may take *loans* beyond it.
 //!
 //! Invariants:
 //! - A loan never takes memory that a floor may need. If every consumer then fills its floor, usage stays below
@@ -25,10 +25,11 @@ pub struct Ledger {
 }
 
 impl Consumer {
-    /// The other consumers can fall back on the disk, or must not depend on what clients leave.
+    /// The Raft log and the peers borrow for entries that wait for a slow fsync. The consumers that never borrow can
+    /// fall back on the disk, or must not depend on what clients leave.
     #[must_use]
     pub const fn borrows(self) -> bool {
-        matches!(self, Self::Requests | Self::Watchers | Self::Responses)
+        matches!(self, Self::RaftLog | Self::Peers | Self::Requests | Self::Watchers | Self::Responses)
     }
 }
 

@@ -6,6 +6,10 @@
 //! | a quarter | entries that are not durable yet | proposals and appends wait for the WAL writer |
 //! | the rest | the WAL writer's buffer, and one batch that is read back | |
 //!
+//! One fsync can make only those entries durable that are in memory, so the quarter limits the bandwidth of a disk with
+//! slow fsyncs. When it is full, the log therefore asks for a loan. With the loan, entries that are not durable may
+//! fill three quarters of the share, and the loan pays for their copy in the WAL writer's buffer.
+//!
 //! A message is admitted whenever any budget is left, so an entry that is larger than the share still gets through.
 
 use detcd_core::ids::{Index, MemberId};
@@ -61,8 +65,28 @@ impl LogMemory {
         };
     }
 
-    /// Evicts entries that exceed the limit, and records the memory usage.
-    pub(super) fn evict(&self, raft: &mut Raft) {
+    /// The limit on entries that are not durable yet, while the log has no loan.
+    fn pinned_bytes_floor(&self) -> u64 {
+        (self.share / 4).clamp(1, PINNED_BYTES_MAX)
+    }
+
+    /// The limit on entries that are not durable yet. Asks for a loan if `pinned` bytes fill the floor.
+    fn pinned_bytes_max(&self, pinned: u64) -> u64 {
+        let floor = self.pinned_bytes_floor();
+        let with_loan = (self.share / 4 * 3).min(PINNED_BYTES_MAX);
+        if 0 < self.budget.loan(Consumer::RaftLog) {
+            return with_loan;
+        }
+        let needs_loan = floor <= pinned && floor < with_loan;
+        if needs_loan && self.budget.try_borrow(Consumer::RaftLog, with_loan as usize) { with_loan } else { floor }
+    }
+
+    /// Evicts entries that exceed the limit, repays a loan that is no longer needed, and records the memory usage.
+    pub(super) fn evict(&mut self, raft: &mut Raft) {
+        if 0 < self.budget.loan(Consumer::RaftLog) && raft.pinned_bytes() < self.pinned_bytes_floor() {
+            self.budget.repay(Consumer::RaftLog);
+            self.credit = 0;
+        }
         let mut resident_bytes_max = self.share / 2;
         if mutated!(LogBoundedInEntriesOnly) {
             resident_bytes_max = u64::MAX;
@@ -113,7 +137,8 @@ impl<B: Backend> Driver<B> {
     pub(super) fn log_has_capacity(&mut self) -> bool {
         let log = &mut self.queues.log;
         if log.credit == 0 {
-            log.credit = (log.share / 4).clamp(1, PINNED_BYTES_MAX).saturating_sub(self.raft.pinned_bytes());
+            let pinned = self.raft.pinned_bytes();
+            log.credit = log.pinned_bytes_max(pinned).saturating_sub(pinned);
         }
         let has_capacity = log.credit > 0 || self.durability.space() == DiskSpace::Exhausted;
         log.admits_requests |= has_capacity;

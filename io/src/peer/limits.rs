@@ -1,6 +1,6 @@
 //! The peer transport's limits and their relationships. Each states what happens when it is reached.
 
-use crate::memory::{Consumer, MemoryBudget};
+use crate::memory::{Consumer, MemoryBudget, Shares};
 
 /// Messages queued for one stream to a peer. When full, new messages are dropped and the peer is reported unreachable.
 pub const STREAM_MESSAGES_MAX: usize = 4096;
@@ -30,6 +30,8 @@ pub const FRAME_ENTRIES_MAX: usize = 1 << 18;
 pub const CONTEXT_BYTES_MAX: usize = 64;
 /// Bytes of a snapshot's encoded configuration, enough for thousands of members. A larger one is malformed.
 pub const CONFIGURATION_BYTES_MAX: usize = 64 << 10;
+/// The in-flight window that the largest share has without loans. Smaller shares borrow to approach it.
+const IN_FLIGHT_BYTES_MAX: usize = 32 << 20;
 
 const _: () = {
     assert!(PIPELINE_MESSAGES_MAX <= STREAM_MESSAGES_MAX);
@@ -44,6 +46,9 @@ pub struct ByteLimits {
     pub inbox: usize,
     /// Entries that one follower has not acknowledged. At the limit, the leader pauses appends to it.
     pub in_flight: usize,
+    /// The same if the peers may borrow. A follower acknowledges at most one window per fsync, so a small window limits
+    /// the bandwidth of a slow disk. The queue of one follower that reads nothing still fits into the share.
+    pub in_flight_with_loans: usize,
     /// Messages queued for one append stream: twice the in-flight window. When full, the message is dropped and the
     /// peer is reported unreachable.
     pub append_outbox: usize,
@@ -57,7 +62,16 @@ impl ByteLimits {
     #[must_use]
     pub fn of_share(share: usize) -> Self {
         let share = share.clamp(8, 1 << 30);
-        Self { inbox: share / 4, in_flight: share / 8, append_outbox: share / 4, outbox: share }
+        let in_flight = share / 8;
+        let in_flight_with_loans = (share / 4 * 3).min(IN_FLIGHT_BYTES_MAX).max(in_flight);
+        Self { inbox: share / 4, in_flight, in_flight_with_loans, append_outbox: share / 4, outbox: share }
+    }
+
+    /// The in-flight window of a leader with these shares.
+    #[must_use]
+    pub fn window(shares: &Shares) -> usize {
+        let limits = Self::of_share(shares.get(Consumer::Peers));
+        if shares.allows_loans() { limits.in_flight_with_loans } else { limits.in_flight }
     }
 
     /// The limits of a member with this budget.

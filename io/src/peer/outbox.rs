@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 
 use super::inbox::message_size;
 use super::limits;
-use crate::memory::{Charge, Consumer, MemoryBudget};
+use crate::memory::{Charge, Consumer, MemoryBudget, Priority};
 
 /// A batch ends once its appends reach this size. The rest stay queued, where a resend can still replace them.
 const BATCH_APPEND_BYTES: usize = 1 << 20;
@@ -23,6 +23,8 @@ pub struct Outbox {
     messages_max: usize,
     bytes_max: usize,
     append_bytes_max: usize,
+    /// Up to this size, a queue that is full still takes messages for which the peers' account has memory.
+    borrowed_bytes_max: usize,
     memory: MemoryBudget,
 }
 
@@ -42,7 +44,19 @@ impl Outbox {
     pub fn new(messages_max: usize, bytes_max: usize, memory: &MemoryBudget) -> Self {
         let queue = Mutex::new(Queue { messages: VecDeque::new(), charge: memory.open(Consumer::Peers) });
         let append_bytes_max = bytes_max.min(limits::ByteLimits::of(memory).append_outbox);
-        Self { queue, filled: Notify::new(), messages_max, bytes_max, append_bytes_max, memory: memory.clone() }
+        let memory = memory.clone();
+        Self { queue, filled: Notify::new(), messages_max, bytes_max, append_bytes_max, borrowed_bytes_max: 0, memory }
+    }
+
+    /// Creates the queue of an append stream. It holds two in-flight windows.
+    #[must_use]
+    pub fn for_appends(memory: &MemoryBudget) -> Self {
+        let byte_limits = limits::ByteLimits::of(memory);
+        let mut outbox = Self::new(limits::STREAM_MESSAGES_MAX, byte_limits.append_outbox, memory);
+        if memory.allows_loans(Consumer::Peers) {
+            outbox.borrowed_bytes_max = 2 * byte_limits.in_flight_with_loans;
+        }
+        outbox
     }
 
     /// Adds a message.
@@ -60,11 +74,15 @@ impl Outbox {
         let size = message_size(&message);
         let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
         let bytes = queue.charge.bytes();
-        if messages_max <= queue.messages.len() || bytes_max <= bytes {
+        if messages_max <= queue.messages.len() {
+            return Err(Full(message));
+        }
+        if bytes < bytes_max {
+            queue.charge.set(bytes + size);
+        } else if self.borrowed_bytes_max <= bytes || !queue.charge.try_grow(size, Priority::Low) {
             return Err(Full(message));
         }
         queue.messages.push_back(message);
-        queue.charge.set(bytes + size);
         drop(queue);
         self.filled.notify_one();
         Ok(())
@@ -126,6 +144,7 @@ mod tests {
     use bytes::Bytes;
     use detcd_core::ids::{Index, Term};
     use detcd_core::memory::Shares;
+    use detcd_core::memory::pressure::Usage;
     use detcd_core::raft::LogPosition;
 
     use super::*;
@@ -154,6 +173,20 @@ mod tests {
         let queued = (0..).take_while(|_| outbox.push(append.clone()).is_ok()).count();
         assert_eq!(queued, 10_000_usize.div_ceil(message_size(&append)));
         assert_eq!(outbox.push(message(0)), Ok(()));
+    }
+
+    #[test]
+    fn append_stream_holds_the_larger_window_and_borrows_only_free_memory() {
+        let shares = Shares::of(0).with(Consumer::Peers, 400_000).with_loans();
+        let queued_kb = |usage: fn() -> Usage| {
+            let memory = MemoryBudget::with_usage(shares, usage);
+            let outbox = Outbox::for_appends(&memory);
+            while outbox.push(message(500)).is_ok() {}
+            (memory.used(Consumer::Peers) + 5_000) / 10_000 * 10
+        };
+        assert_eq!(limits::ByteLimits::window(&shares), 300_000);
+        assert_eq!(queued_kb(|| Usage { used: 0, limit: 10_000_000 }), 600);
+        assert_eq!(queued_kb(|| Usage { used: 7_000_000, limit: 10_000_000 }), 350, "one window needs no loan");
     }
 
     #[test]

@@ -101,14 +101,11 @@ pub struct Attachment {
 
 impl StreamWriter {
     fn new(kind: Kind, memory: &MemoryBudget) -> Self {
-        let ByteLimits { append_outbox, outbox, .. } = ByteLimits::of(memory);
-        let bytes_max = if kind == Kind::Appends { append_outbox } else { outbox };
-        Self {
-            outbox: Outbox::new(limits::STREAM_MESSAGES_MAX, bytes_max, memory),
-            current: AtomicU64::new(0),
-            replaced: Mutex::new(None),
-            connections: AtomicU64::new(0),
-        }
+        let outbox = match kind {
+            Kind::Appends => Outbox::for_appends(memory),
+            Kind::Messages => Outbox::new(limits::STREAM_MESSAGES_MAX, ByteLimits::of(memory).outbox, memory),
+        };
+        Self { outbox, current: AtomicU64::new(0), replaced: Mutex::new(None), connections: AtomicU64::new(0) }
     }
 
     /// Whether there is a connection.

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use detcd_io::fault::Fault;
 use detcd_io::limits;
-use detcd_io::memory::Consumer;
+use detcd_io::memory::{Consumer, Shares};
 use detcd_io::store::backend::{Backend as _, ScanRange, Visit};
 use detcd_io::store::buckets::Bucket;
 use detcd_proto::etcdserverpb as pb;
@@ -82,11 +82,21 @@ async fn put_is_acknowledged_only_after_its_sync() {
 
 #[tokio::test(start_paused = true)]
 async fn proposals_wait_while_a_quarter_of_the_raft_log_share_is_not_durable() {
+    check_limit_on_entries_that_are_not_durable(Storage::new(), 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn raft_log_borrows_for_three_quarters_of_its_share_until_they_are_durable() {
+    let mut storage = Storage::new();
+    storage.configure = |config| config.limits.memory = Shares::of(128 << 20).with_loans();
+    check_limit_on_entries_that_are_not_durable(storage, 3).await;
+}
+
+async fn check_limit_on_entries_that_are_not_durable(storage: Storage, quarters_of_share: usize) {
     const VALUE_BYTES: usize = 1 << 20;
-    let storage = Storage::new();
     let node = storage.start().await;
     let memory = node.member.driver().memory();
-    let pinned_max = memory.limit(Consumer::RaftLog) / 4;
+    let pinned_max = memory.limit(Consumer::RaftLog) / 4 * quarters_of_share;
     settle().await;
     storage.disk.block_syncs();
     let puts: Vec<_> = (0..pinned_max / VALUE_BYTES + 4).map(|_| node.put(vec![7; VALUE_BYTES])).collect();
@@ -100,6 +110,7 @@ async fn proposals_wait_while_a_quarter_of_the_raft_log_share_is_not_durable() {
         }
         put.await.unwrap().unwrap();
     }
+    assert_eq!(memory.loan(Consumer::RaftLog), 0);
 }
 
 #[tokio::test(start_paused = true)]

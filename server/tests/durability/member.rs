@@ -16,6 +16,7 @@ use detcd_io::driver::{ExitReason, Peers};
 use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
 use detcd_io::memory::MemoryBudget;
+use detcd_io::memory::process::Usage;
 use detcd_io::store::backend::{Backend, CommitOutcome, RawRow, ScanRange, Size, Visit};
 use detcd_io::store::batch::Batch;
 use detcd_io::store::buckets::Bucket;
@@ -145,7 +146,7 @@ impl Storage {
         };
         let booted = boot(&self.disk, &start, open).await.unwrap();
         let peers = Peers::alone(booted.metadata.cluster, booted.metadata.member);
-        let memory = MemoryBudget::new(config.limits.memory);
+        let memory = MemoryBudget::with_usage(config.limits.memory, || Usage { used: 0, limit: 1 << 30 });
         let environment = Dependencies {
             entropy: Entropy::seeded(self.disk.memory.syncs()),
             wall_millis: 0,

@@ -170,6 +170,10 @@ var pins = append([]pin{
 		Spells:  []Spell{{Start: second, Length: 11 * second, Fault: SlowDisks, Fsync: 300 * ms, OnlyWAL: true}},
 		Clients: []Client{{Library: Go, Work: Work{Kind: Import, Count: 3_000, Workers: 3_000, Bytes: 50_000, Start: 1100 * ms}}},
 	}},
+	{"load/import-in-256-mib-on-slow-disks", "", Situation{
+		Cluster: limited(3, 256), Load: 12 * second, Spells: []Spell{{Length: 12 * second, Fault: SlowDisks, Fsync: 800 * ms}},
+		Clients: []Client{{Library: Go, Work: Work{Kind: Import, Count: 150, Workers: 150, Bytes: 100_000, Start: 2 * second}}},
+	}},
 	{"load/defragment-a-follower", "", Situation{
 		Cluster: three, Load: 8 * second, Background: AtLeader, Spells: []Spell{{Length: 8 * second, Fault: SlowDisks, Fsync: 10 * ms}},
 		Clients: []Client{
