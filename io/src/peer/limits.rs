@@ -74,9 +74,11 @@ impl ByteLimits {
         if shares.allows_loans() { limits.in_flight_with_loans } else { limits.in_flight }
     }
 
-    /// The limits of a member with this budget.
+    /// The limits of a member with this budget. Requests that borrow can hold four times their share. A forwarded
+    /// proposal shares its payload with its request, so the larger outbox needs no loan of its own.
     #[must_use]
     pub fn of(memory: &MemoryBudget) -> Self {
-        Self::of_share(memory.limit(Consumer::Peers))
+        let limits = Self::of_share(memory.limit(Consumer::Peers));
+        if memory.allows_loans(Consumer::Requests) { Self { outbox: 4 * limits.outbox, ..limits } } else { limits }
     }
 }
