@@ -1,7 +1,7 @@
 //! Optional: a member keeps serving while its own disk is slow, and its host decides when it gives up leadership.
 
 use super::{Effects, EntryKind, Raft};
-use crate::ids::Index;
+use crate::ids::{Index, MemberId};
 use crate::mutants::mutated;
 
 impl Raft {
@@ -29,6 +29,14 @@ impl Raft {
             self.arm_election(effects);
         }
         self.finish_step(before, effects);
+    }
+
+    /// Counts `member` as active in a leader's next quorum check. Call it while the host itself holds back that
+    /// member's messages. It confirms no read and commits nothing, so a wrong report only delays a step-down.
+    pub fn report_active(&mut self, member: MemberId) {
+        if let Some(progress) = self.progress(member) {
+            progress.heard = true;
+        }
     }
 
     /// The last index that the next batch may include, if the log is synced up to `durable`.

@@ -1,7 +1,7 @@
 //! Turns the peer transport's events into Raft inputs.
 
 use detcd_core::ids::MemberId;
-use detcd_core::raft::{Input, LogLost, Message, Received};
+use detcd_core::raft::{Input, LogLost, Message, Received, quorum};
 
 use super::Driver;
 use crate::clock::Instant;
@@ -10,6 +10,12 @@ use crate::limits;
 use crate::marks::Mark;
 use crate::peer::Incoming;
 use crate::store::backend::Backend;
+
+/// For how many election timeouts a blocked follower counts as active, if the blocked followers could elect another
+/// leader. A longer block means that this leader's disk hangs.
+const BLOCKED_TIMEOUTS_WITH_SUCCESSOR: u32 = 2;
+/// The same if they could not. A step-down would then only lose their proposals.
+const BLOCKED_TIMEOUTS_MAX: u32 = 30;
 
 impl<B: Backend> Driver<B> {
     /// Passes a peer's message to Raft.
@@ -53,7 +59,29 @@ impl<B: Backend> Driver<B> {
             let Some(incoming) = inbox.try_recv() else { break };
             self.on_incoming(incoming)?;
         }
+        if self.raft.is_leader() {
+            self.excuse_blocked_followers();
+        }
         Ok(())
+    }
+
+    /// A follower's heartbeat responses share a connection with its proposals. While this leader does not read that
+    /// connection, it must not step down for lack of responses.
+    fn excuse_blocked_followers(&mut self) {
+        let blocked = self.network.inbox().blocked_peers();
+        if blocked.is_empty() {
+            return;
+        }
+        let voters = &self.raft.configuration().voters;
+        let blocked_voters = blocked.keys().filter(|member| voters.contains(member)).count();
+        let has_successor = quorum::majority(voters.len()) <= blocked_voters;
+        let timeouts = if has_successor { BLOCKED_TIMEOUTS_WITH_SUCCESSOR } else { BLOCKED_TIMEOUTS_MAX };
+        for (member, since) in blocked {
+            if since.elapsed() < self.durability.election_timeout() * timeouts {
+                self.raft.report_active(member);
+                self.handle.state().on_follower_message(member);
+            }
+        }
     }
 
     pub(super) fn on_incoming(&mut self, incoming: Incoming) -> Result<(), Fault> {

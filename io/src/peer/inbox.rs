@@ -2,12 +2,14 @@
 //! to the peers' connections.
 //!
 //! While the Raft log is full, appends and proposals are deferred in order and stay charged, which slows their
-//! connections down. Heartbeats, votes and acknowledgements overtake them.
+//! connections down. Heartbeats, votes and acknowledgements overtake them, but only until the inbox is full. The
+//! connection is then *blocked*, and the driver must not take its peer's silence for a failure.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
+use detcd_core::ids::MemberId;
 use detcd_core::raft::Message;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError, mpsc};
@@ -28,6 +30,32 @@ pub struct Inbox {
     bytes_max: usize,
     memory: MemoryBudget,
     partial_frame_at: Arc<Mutex<Option<Instant>>>,
+    blocked: BlockedList,
+}
+
+/// One item for each message that waits for space in the inbox: its sender, and since when it waits.
+type BlockedList = Arc<Mutex<Vec<(MemberId, Instant)>>>;
+
+/// Keeps an item in a [`BlockedList`] until it is dropped.
+struct Blocked<'a> {
+    list: &'a BlockedList,
+    item: (MemberId, Instant),
+}
+
+impl<'a> Blocked<'a> {
+    fn new(list: &'a BlockedList, sender: MemberId) -> Self {
+        let item = (sender, Instant::now());
+        list.lock().unwrap_or_else(PoisonError::into_inner).push(item);
+        Self { list, item }
+    }
+}
+
+impl Drop for Blocked<'_> {
+    fn drop(&mut self) {
+        let mut list = self.list.lock().unwrap_or_else(PoisonError::into_inner);
+        let position = list.iter().position(|item| *item == self.item).expect("the guard has added it");
+        list.swap_remove(position);
+    }
 }
 
 /// The driver's end of the inbox.
@@ -37,6 +65,7 @@ pub struct InboxReceiver {
     admits_entries: bool,
     deferred: VecDeque<Queued>,
     partial_frame_at: Arc<Mutex<Option<Instant>>>,
+    blocked: BlockedList,
 }
 
 /// A queued event, and the byte permits that it holds until it is received.
@@ -67,9 +96,11 @@ pub fn inbox_with_budget(memory: MemoryBudget) -> (Inbox, InboxReceiver) {
         bytes_max,
         memory,
         partial_frame_at: Arc::default(),
+        blocked: Arc::default(),
     };
     let partial_frame_at = Arc::clone(&inbox.partial_frame_at);
-    (inbox, InboxReceiver { receiver, admits_entries: true, deferred: VecDeque::new(), partial_frame_at })
+    let blocked = Arc::clone(&inbox.blocked);
+    (inbox, InboxReceiver { receiver, admits_entries: true, deferred: VecDeque::new(), partial_frame_at, blocked })
 }
 
 impl Inbox {
@@ -81,6 +112,11 @@ impl Inbox {
         let bytes = match self.charge(&mut incoming) {
             None => None,
             Some((permits, charge)) => {
+                let is_full = self.bytes.available_permits() < permits as usize;
+                let _blocked = match &incoming {
+                    Incoming::Message { from, .. } if is_full => Some(Blocked::new(&self.blocked, *from)),
+                    _ => None,
+                };
                 Some((Arc::clone(&self.bytes).acquire_many_owned(permits).await.map_err(|_| Closed)?, charge))
             }
         };
@@ -140,6 +176,11 @@ impl InboxReceiver {
     /// When a part of a message last arrived. That tells a thin link from one that drops large packets.
     pub(crate) fn last_partial_frame(&self) -> Option<Instant> {
         *self.partial_frame_at.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The peers with a connection that is not read because the inbox is full, and since when.
+    pub(crate) fn blocked_peers(&self) -> BTreeMap<MemberId, Instant> {
+        self.blocked.lock().unwrap_or_else(PoisonError::into_inner).iter().copied().collect()
     }
 
     /// Sets whether appends and proposals are returned or deferred.
@@ -242,7 +283,7 @@ pub fn message_size(message: &Message) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use detcd_core::ids::{Index, MemberId, Term};
+    use detcd_core::ids::{Index, Term};
     use detcd_core::raft::{EntryKind, Proposal};
 
     use super::*;
@@ -266,8 +307,10 @@ mod tests {
         });
         tokio::task::yield_now().await;
         assert!(!oversized.is_finished());
+        assert!(receiver.blocked_peers().contains_key(&MemberId(2)));
         assert!(receiver.recv().await.is_some());
         oversized.await.unwrap().unwrap();
+        assert!(receiver.blocked_peers().is_empty());
         assert!(receiver.try_recv().is_some());
         assert!(receiver.try_recv().is_none());
     }
