@@ -15,6 +15,8 @@
 //! - Each member *holds* a compaction of a revision that is younger than `HORIZON`, and polls its peers. The compaction
 //!   succeeds, and reads see it. But its rows stay, and watchers can still read them. The hold ends once every peer
 //!   has that revision or is too stale to move watches, or once the revision has become older than `HORIZON`.
+//! - The Go client reopens its watchers one at a time, so thousands need longer than that. A hold therefore continues
+//!   while watchers that need it keep *arriving*.
 //!
 //! A client cannot tell a held compaction from one that the member has not applied yet, which it can meet on etcd too.
 //! Kubernetes and periodic auto-compaction keep minutes of history, so their compactions are never held.
@@ -22,7 +24,7 @@
 //! # Invariants
 //!
 //! - A hold delays no request, except a physical compaction and a watch that starts at a compacted revision.
-//! - A hold lasts for at most `HORIZON`.
+//! - A hold lasts for at most `HORIZON`, and `ARRIVALS_MAX` more while watchers arrive.
 //! - No watch moves while a peer runs etcd, which holds nothing.
 
 use alloc::collections::{BTreeMap, VecDeque};
@@ -40,6 +42,10 @@ const REOPEN_TIME: u32 = 1;
 const IDLE_ERROR: u32 = 2;
 /// The election timeouts after which no moving watch needs a revision.
 const HORIZON: u32 = IDLE_ERROR + MOVE_WINDOW + REOPEN_TIME;
+/// The election timeouts without a further watcher after which a client has finished moving.
+const ARRIVAL_GAP: u32 = 2;
+/// The election timeouts for which arriving watchers can prolong a hold. Until then, the compaction frees no space.
+const ARRIVALS_MAX: u32 = 120;
 
 /// How current a member is.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -58,8 +64,10 @@ pub struct Peer {
 
 #[derive(Clone, Copy, Debug)]
 pub struct Timeouts {
-    /// The longest hold.
+    /// The longest hold while no watcher arrives.
     pub hold: Duration,
+    /// How much longer a hold may last while watchers arrive.
+    pub arrivals: Duration,
     /// A hold that has lasted for this long is due to a fault, because healthy peers confirm sooner.
     pub confirmation: Duration,
     /// How long a client needs to reopen its watch.
@@ -87,6 +95,8 @@ pub struct MovingWatches {
     settled_revision: i64,
     /// Only the peers that were connected within the horizon.
     last_connected: BTreeMap<MemberId, Duration>,
+    /// When a watcher last started at a revision that only a hold has kept.
+    last_arrival: Option<Duration>,
 }
 
 impl MovingWatches {
@@ -149,10 +159,22 @@ impl MovingWatches {
         }
     }
 
+    /// Called when a watcher starts at a revision that only a hold has kept.
+    pub const fn on_arrival(&mut self, now: Duration) {
+        self.last_arrival = Some(now);
+    }
+
+    /// Whether more such watchers are likely to follow.
+    #[must_use]
+    pub fn are_watchers_arriving(&self, now: Duration) -> bool {
+        self.last_arrival.is_some_and(|at| now < at + ARRIVAL_GAP * self.election)
+    }
+
     #[must_use]
     pub fn timeouts(&self) -> Timeouts {
         Timeouts {
             hold: HORIZON * self.election,
+            arrivals: ARRIVALS_MAX * self.election,
             confirmation: self.election / 2,
             reopen: REOPEN_TIME * self.election,
             moving: MOVE_WINDOW * self.election,

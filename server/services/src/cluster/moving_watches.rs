@@ -39,6 +39,12 @@ pub(super) async fn hold_compactions<B: Backend>(member: &ServerContext<B>) {
         let waits = join_all(peers.into_iter().map(|id| wait_for_peer(member, id, revision)));
         // After the limit, the revision is too old for any moving watch.
         let _ = timeout(timeouts(member).hold, waits).await;
+        let arrivals_ended = async {
+            while store.compacted_for_watchers() < revision && member.diverter().are_watchers_arriving() {
+                sleep(RECHECK_INTERVAL).await;
+            }
+        };
+        let _ = timeout(timeouts(member).arrivals, arrivals_ended).await;
         store.release_compaction(revision);
     }
 }
@@ -73,6 +79,7 @@ async fn wait_for_peer<B: Backend>(member: &ServerContext<B>, id: MemberId, revi
 }
 
 /// Lets a hold end if it is about to, so that a healthy cluster cancels a watch at a compacted revision as etcd does.
+/// A watcher that still needs the hold afterwards prolongs it.
 pub(crate) async fn wait_before_watching<B: Backend>(member: &ServerContext<B>, start_revision: i64) {
     if start_revision <= 0 {
         return;
@@ -85,6 +92,9 @@ pub(crate) async fn wait_before_watching<B: Backend>(member: &ServerContext<B>, 
     {
         let remaining = timeouts(member).confirmation.saturating_sub(since.elapsed());
         let _ = timeout(remaining, store.compaction_released(compacted)).await;
+        if (store.compacted_for_watchers()..compacted).contains(&start_revision) {
+            member.diverter().on_watcher_arrived();
+        }
     }
 }
 

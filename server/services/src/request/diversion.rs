@@ -156,6 +156,14 @@ impl Diverter {
         read(&self.policy().moving_watches)
     }
 
+    pub(crate) fn on_watcher_arrived(&self) {
+        self.policy().moving_watches.on_arrival(self.epoch.elapsed());
+    }
+
+    pub(crate) fn are_watchers_arriving(&self) -> bool {
+        self.policy().moving_watches.are_watchers_arriving(self.epoch.elapsed())
+    }
+
     /// How long a new connection from this host waits before its handshake.
     pub fn handshake_delay(&self, host: IpAddr) -> Duration {
         self.policy().handshake_delay(self.epoch.elapsed(), host)

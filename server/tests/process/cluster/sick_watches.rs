@@ -82,3 +82,30 @@ async fn go_watch_that_requires_a_leader_can_be_retried_just_after_the_leader_is
     errors.dedup();
     assert_eq!(errors, [REFUSAL, NO_LEADER]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn compacted_history_stays_while_watchers_that_need_it_keep_arriving() {
+    let cluster = Cluster::start(3).await;
+    let leader = &cluster.nodes[cluster.leader().await];
+    // The health monitor must have seen the peers connected.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    cluster.nodes[cluster.follower().await].pause();
+    let first = leader.put("a", "1").await;
+    let revision = leader.put("a", "2").await;
+    leader.kv().compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
+
+    let client = WatchClient::connect(format!("http://127.0.0.1:{}", leader.test_dir.client_port)).await.unwrap();
+    let is_canceled = async || {
+        let requests = stream::iter([create(0, "a", first)]).chain(stream::pending());
+        let mut responses = client.clone().watch(requests).await.unwrap().into_inner();
+        assert!(responses.message().await.unwrap().unwrap().created);
+        responses.message().await.unwrap().unwrap().canceled
+    };
+    // Without them, the hold ends after 7 s.
+    for watcher in 0..90 {
+        assert!(!is_canceled().await, "watcher {watcher} was canceled");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    leader.test_dir.wait_for_log("finished scheduled compaction").await;
+    assert!(is_canceled().await);
+}
