@@ -27,6 +27,7 @@ pub struct MemberState {
     role: AtomicU8,
     last: AtomicU64,
     committed: AtomicU64,
+    persisted: AtomicU64,
     applied: AtomicU64,
     applied_term: AtomicU64,
     log_load: AtomicU64,
@@ -162,6 +163,11 @@ impl MemberState {
     pub fn applied_term(&self) -> Term {
         Term(self.applied_term.load(Ordering::Relaxed))
     }
+    /// The last entry that is durable in this member's WAL. It can be behind the applied one.
+    pub fn persisted(&self) -> Index {
+        Index(self.persisted.load(Ordering::Relaxed))
+    }
+
     /// Whether the durable log ends with the entries of a bootstrap or a restore, and so has none from a leader.
     pub fn has_only_bootstrap_entries(&self) -> bool {
         self.has_only_bootstrap_entries.load(Ordering::Acquire)
@@ -221,6 +227,7 @@ impl MemberState {
         self.role.store(role, Ordering::Relaxed);
         self.last.store(raft.last().index.0, Ordering::Relaxed);
         self.committed.store(raft.commit().0, Ordering::Relaxed);
+        self.persisted.store(raft.persisted().0, Ordering::Relaxed);
     }
     /// Simulates winning an election.
     #[cfg(test)]

@@ -75,7 +75,8 @@ pub struct RequestLimits {
 }
 
 impl RequestLimits {
-    pub(crate) fn election_timeout(&self) -> Duration {
+    #[must_use]
+    pub fn election_timeout(&self) -> Duration {
         self.failover_timeout / 2
     }
 }

@@ -17,6 +17,7 @@ mod vars;
 
 use std::fmt::Write as _;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
@@ -28,6 +29,7 @@ use axum::routing::{any, get};
 use detcd_common::program::VERSION;
 use detcd_core::command::{AlarmKind, RangeRequest};
 use detcd_core::health::{Assessment, Cause};
+use detcd_io::clock::Instant;
 use detcd_io::store::backend::Backend;
 use detcd_services::context::ServerContext;
 use detcd_services::reply::Ranges;
@@ -37,6 +39,10 @@ use self::access::Access;
 use self::paths::Port;
 use crate::grpc::services::GrpcServices;
 use crate::telemetry::metrics::Metrics;
+
+/// How long `/readyz` waits for this member's WAL. By then, a disk that hangs has been reported as such.
+const WAL_WAIT_ELECTION_TIMEOUTS: u32 = 4;
+const WAL_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 const TEXT: &str = "text/plain; charset=utf-8";
 
@@ -264,6 +270,29 @@ async fn probe<B: Backend>(member: &ServerContext<B>, serializable: bool) -> Res
         .map_err(|status| status.message().to_owned())
 }
 
+/// Drains and upgrades take a ready member for a part of the quorum. A read does not prove that, because it does not
+/// wait for this member's disk. So the check also waits until the WAL has what was read, as those of a quorum already
+/// do. As on etcd, the prober's timeout then decides whether the disk is too slow.
+async fn check_part_of_quorum<B: Backend>(member: &ServerContext<B>) -> Result<(), String> {
+    let check_disk = || match member.diverter().assessment() {
+        Assessment { has_hung_disk: true, cause: Some(cause), .. } => Err(describe_sickness(cause)),
+        _ => Ok(()),
+    };
+    check_disk()?;
+    // A stalled member tries too, as in etcd, because it may recover before the caller gives up.
+    let read = probe(member, false).await;
+    read.map_err(|error| member.diverter().assessment().cause.map_or(error, describe_sickness))?;
+
+    let state = member.driver().state();
+    let applied = state.applied();
+    let deadline = Instant::now() + member.limits().election_timeout() * WAL_WAIT_ELECTION_TIMEOUTS;
+    while state.persisted() < applied && Instant::now() < deadline {
+        tokio::time::sleep(WAL_POLL_INTERVAL).await;
+        check_disk()?;
+    }
+    Ok(())
+}
+
 /// The checks of `/livez` and `/readyz`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Check {
@@ -304,14 +333,7 @@ impl Check {
             }
             Self::DataCorruption | Self::DiskSpace | Self::ReachedByPeers => Ok(()),
             Self::SerializableRead => probe(member, true).await,
-            Self::LinearizableRead => match member.diverter().assessment() {
-                // The read would succeed, but drains and upgrades take a ready member for a part of the quorum.
-                Assessment { has_hung_disk: true, cause: Some(cause), .. } => Err(describe_sickness(cause)),
-                // A stalled member tries too, as in etcd, because it may recover before the caller gives up.
-                _ => probe(member, false)
-                    .await
-                    .map_err(|error| member.diverter().assessment().cause.map_or(error, describe_sickness)),
-            },
+            Self::LinearizableRead => check_part_of_quorum(member).await,
             Self::NonLearner => {
                 let id = member.identity().member;
                 let learner = member.store().membership().get(id).is_some_and(|member| member.is_learner);

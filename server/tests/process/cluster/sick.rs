@@ -136,6 +136,22 @@ async fn member_with_a_hung_wal_is_not_ready_although_it_serves() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn readiness_waits_for_a_slow_wal() {
+    let (cluster, _) = start().await;
+    let slow = &cluster.nodes[cluster.follower().await];
+    let syncs = || {
+        let metrics = slow.test_dir.get(slow.test_dir.client_port, "/metrics");
+        crate::monitoring::value(&metrics, "etcd_disk_wal_fsync_duration_seconds_count")
+    };
+    delay(slow, 1_200, 0);
+    let before = syncs();
+    slow.put("a", "1").await;
+    let response = slow.test_dir.get(slow.test_dir.client_port, "/readyz?verbose");
+    assert!(response.contains("[+]linearizable_read ok"), "{response}");
+    assert!(before < syncs(), "the member was ready before it had synced the put");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_with_a_hung_wal_or_store_hands_over_and_restarts_with_all_writes() {
     for (wal_millis, store_millis, signal) in [(HANG_MILLIS, 0, Signal::SIGKILL), (0, HANG_MILLIS, Signal::SIGTERM)] {
         let (mut cluster, _) = start().await;

@@ -89,6 +89,10 @@ var pins = append([]pin{
 		Cluster: three, Load: 20 * second, Background: AtLeader,
 		Spells: []Spell{{Length: 20 * second, Fault: SlowDisk, Member: 1, Fsync: time.Hour}, {Start: 10 * second, Length: 10 * second, Fault: Drained, Member: 2}},
 	}},
+	{"sick/drain-beside-a-slow-disk", "", Situation{
+		Cluster: three, Load: 8 * second, Compaction: second,
+		Spells: []Spell{{Length: 8 * second, Fault: SlowDisk, Member: 2, Fsync: 1869 * ms}, {Start: 1500 * ms, Length: 3700 * ms, Fault: Drained}},
+	}},
 	{"sick/upload-beside-a-distant-follower", "", Situation{
 		Cluster: Cluster{Members: 3, RoundTrip: 200 * ms, IsOneDistant: true}, Load: 6 * second,
 		Clients: []Client{prober, {Library: Go, Route: OneMember, Work: Work{Kind: Import, Count: 300, Workers: 10, Bytes: 100_000}}},
