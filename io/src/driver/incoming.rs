@@ -66,7 +66,7 @@ impl<B: Backend> Driver<B> {
     }
 
     /// A follower's heartbeat responses share a connection with its proposals. While this leader does not read that
-    /// connection, it must not step down for lack of responses.
+    /// connection, it must neither step down nor doubt its leadership for lack of responses.
     fn excuse_blocked_followers(&mut self) {
         let blocked = self.network.inbox().blocked_peers();
         if blocked.is_empty() {
@@ -80,6 +80,7 @@ impl<B: Backend> Driver<B> {
             if since.elapsed() < self.durability.election_timeout() * timeouts {
                 self.raft.report_active(member);
                 self.handle.state().on_follower_message(member);
+                self.network.held.on_peer_active();
             }
         }
     }

@@ -28,6 +28,11 @@ impl TransferBuffer {
         let proposals = HeldProposals::new(memory.limit(Consumer::Peers) / 2, 2 * election_timeout);
         Self { proposals, absence: Absence::new(election_timeout), epoch: Instant::now() }
     }
+
+    /// Counts like a message from a peer, so this member does not conclude that it was cut off.
+    pub(super) fn on_peer_active(&mut self) {
+        self.absence.on_message(self.epoch.elapsed());
+    }
 }
 
 impl<B: Backend> Driver<B> {

@@ -299,19 +299,22 @@ async fn proxy_avoids_a_sick_member_until_it_recovers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_that_holds_back_the_proposals_of_its_last_follower_stays_the_leader() {
-    let (cluster, _) = start_with(&["--memory-budget=64MiB"]).await;
+    let (cluster, _) = start_with(&["--memory-limit=128MiB"]).await;
     let index = cluster.leader().await;
     let (leader, follower) = (&cluster.nodes[index], &cluster.nodes[(index + 1) % 3]);
     let term = leader.status().await.unwrap().raft_term;
     cluster.nodes[(index + 2) % 3].pause();
     delay(leader, HANG_MILLIS, 0);
-    // The leader's log and its inbox take 2 MiB each.
-    let put = pb::PutRequest { key: "k".into(), value: vec![7; 1_000_000].into(), ..Default::default() };
-    let puts: Vec<_> = (0..7)
-        .map(|_| (follower.kv(), put.clone()))
-        .map(|(mut kv, put)| tokio::spawn(async move { kv.put(put).await }))
-        .collect();
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    let put = |node: &Node| {
+        let mut kv = node.kv();
+        let put = pb::PutRequest { key: "k".into(), value: vec![7; 1_100_000].into(), ..Default::default() };
+        tokio::spawn(async move { kv.put(put).await })
+    };
+    // The first six fill the leader's log, and the next two its inbox.
+    let mut puts: Vec<_> = (0..6).map(|_| put(leader)).collect();
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    puts.extend((0..6).map(|_| put(follower)));
+    tokio::time::sleep(Duration::from_millis(2_500)).await;
     delay(leader, 0, 0);
     for put in puts {
         put.await.unwrap().unwrap();
