@@ -191,11 +191,13 @@ mod tests {
 
     #[test]
     fn message_stream_holds_all_proposals_that_requests_can_borrow_for() {
-        let usage = || Usage { used: 8 << 20, limit: 128 << 20 };
+        // The measured usage includes the burst.
+        let usage = || Usage { used: 32 << 20, limit: 128 << 20 };
         let memory = MemoryBudget::with_usage(Shares::of(64 << 20).with_loans(), usage);
         let outbox = Outbox::new(limits::STREAM_MESSAGES_MAX, limits::ByteLimits::of(&memory).outbox, &memory);
         let mut requests = memory.open(Consumer::Requests);
-        while requests.try_grow(100_000, Priority::High) {
+        // A put is charged twice its size.
+        while requests.try_grow(200_000, Priority::High) {
             assert!(outbox.push(message(100_000)).is_ok(), "full at {} bytes", requests.bytes());
         }
         assert!(memory.limit(Consumer::Requests) < requests.bytes());
