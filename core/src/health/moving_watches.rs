@@ -17,6 +17,8 @@
 //!   has that revision or is too stale to move watches, or once the revision has become older than `HORIZON`.
 //! - The Go client reopens its watchers one at a time, so thousands need longer than that. A hold therefore continues
 //!   while watchers that need it keep *arriving*.
+//! - A watch may also come back to the member that has sent it away. That member can recover and apply the compactions
+//!   first, so it expects an arrival for each watch that it sends away.
 //!
 //! A client cannot tell a held compaction from one that the member has not applied yet, which it can meet on etcd too.
 //! Kubernetes and periodic auto-compaction keep minutes of history, so their compactions are never held.
@@ -95,7 +97,7 @@ pub struct MovingWatches {
     settled_revision: i64,
     /// Only the peers that were connected within the horizon.
     last_connected: BTreeMap<MemberId, Duration>,
-    /// When a watcher last started at a revision that only a hold has kept.
+    /// When a watcher last started at a revision that only a hold has kept, or was sent away.
     last_arrival: Option<Duration>,
 }
 
@@ -164,7 +166,12 @@ impl MovingWatches {
         self.last_arrival = Some(now);
     }
 
-    /// Whether more such watchers are likely to follow.
+    /// Called when this member ends or refuses a watch, which may come back after the member has caught up.
+    pub const fn on_sent_away(&mut self, now: Duration) {
+        self.last_arrival = Some(now);
+    }
+
+    /// Whether more watchers that need a hold are likely to follow.
     #[must_use]
     pub fn are_watchers_arriving(&self, now: Duration) -> bool {
         self.last_arrival.is_some_and(|at| now < at + ARRIVAL_GAP * self.election)

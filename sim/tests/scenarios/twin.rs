@@ -114,6 +114,11 @@ fn compaction_does_not_overtake_the_watches_that_leave_a_stalled_member() {
 }
 
 #[test]
+fn compaction_does_not_overtake_a_watch_that_returns_to_its_recovered_member() {
+    assert_no_harm(&Situation::draw(23_325));
+}
+
+#[test]
 fn plain_watch_continues_after_a_partition_of_a_minute() {
     let watcher = client(Library::Plain, Some(1), Work::QuietWatch);
     assert_no_harm(&three_members(63_000, &[spell(1_000, 60_000, Fault::Isolated { member: 1 })], &[watcher]));

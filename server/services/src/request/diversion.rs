@@ -245,9 +245,14 @@ impl Diverter {
         if !self.is_active() || self.policy().admits_watch(self.epoch.elapsed(), stream.call) {
             return Ok(());
         }
+        Err(self.send_watch_away(stream))
+    }
+
+    fn send_watch_away(&self, stream: &StreamCall) -> Status {
+        self.policy().moving_watches.on_sent_away(self.epoch.elapsed());
         // The client's only endpoint may be a load balancer.
         stream.reconnect.iter().for_each(Reconnect::close_unless_new);
-        Err(self.refusal())
+        self.refusal()
     }
 
     /// For a member without a leader, which can renew nothing.
@@ -282,8 +287,7 @@ impl Diverter {
         loop {
             self.ticked.notified().await;
             if self.policy().ends_watch(self.epoch.elapsed(), opened, stream.call) {
-                stream.reconnect.iter().for_each(Reconnect::close_unless_new);
-                return self.refusal();
+                return self.send_watch_away(stream);
             }
         }
     }
