@@ -13,6 +13,7 @@ use crate::marks::Mark;
 use crate::memory::{Consumer, MemoryBudget};
 use crate::mutants::mutated;
 use crate::store::backend::Backend;
+use crate::store::leases::REQUEST_TIMEOUT_MILLIS;
 
 /// The held proposals, and the epoch from which their times are measured.
 #[derive(Debug)]
@@ -24,8 +25,9 @@ pub(super) struct TransferBuffer {
 
 impl TransferBuffer {
     pub(super) fn new(memory: &MemoryBudget, election_timeout: Duration) -> Self {
-        // A transfer and its election each take at most one election timeout. The request timeout is longer.
-        let proposals = HeldProposals::new(memory.limit(Consumer::Peers) / 2, 2 * election_timeout);
+        // An election can take several rounds, so a proposal is held for as long as its caller waits for it.
+        let request_timeout = Duration::from_millis(REQUEST_TIMEOUT_MILLIS) + 2 * election_timeout;
+        let proposals = HeldProposals::new(memory.limit(Consumer::Peers) / 2, request_timeout);
         Self { proposals, absence: Absence::new(election_timeout), epoch: Instant::now() }
     }
 

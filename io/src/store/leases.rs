@@ -46,7 +46,7 @@ const REVOKED_KEYS_PER_SECOND: u64 = 40_000;
 /// The maximum number of checkpoints per entry, as in etcd.
 const CHECKPOINTS_MAX: usize = 1000;
 /// The request timeout in milliseconds, excluding the two election timeouts that are added to it.
-const REQUEST_TIMEOUT_MILLIS: u64 = 5_000;
+pub(crate) const REQUEST_TIMEOUT_MILLIS: u64 = 5_000;
 /// The delay before a checkpoint, or a revocation that may already be in the log, is retried, in milliseconds, as in
 /// etcd.
 const RETRY_MILLIS: u64 = 3_000;

@@ -119,6 +119,11 @@ fn compaction_does_not_overtake_a_watch_that_returns_to_its_recovered_member() {
 }
 
 #[test]
+fn forwarded_writes_outlast_an_election_of_several_rounds() {
+    assert_no_harm(&Situation::draw(20_899));
+}
+
+#[test]
 fn plain_watch_continues_after_a_partition_of_a_minute() {
     let watcher = client(Library::Plain, Some(1), Work::QuietWatch);
     assert_no_harm(&three_members(63_000, &[spell(1_000, 60_000, Fault::Isolated { member: 1 })], &[watcher]));
