@@ -177,7 +177,7 @@ fn short_deadlines_of_one_client_shed_no_other() {
         [true, false, true]
     );
     queue.wait(write(2, 700, 10), ());
-    (100..120).for_each(|now| queue.wait(write(3, now, 1_000), ()));
+    (100..120).chain([709]).for_each(|now| queue.wait(write(3, now, 1_000), ()));
     queue.on_applied(ms(710), slot);
     assert!(matches!([(); 2].map(|()| queue.poll(ms(710)).unwrap().1), [Verdict::Reject, Verdict::Propose(_)]));
 }
@@ -214,10 +214,19 @@ fn write_near_its_deadline_is_rejected_only_after_a_long_wait() {
     let verdicts = [10, 600].map(|timeout| {
         let (mut queue, slot) = blocked_queue();
         queue.wait(write(1, 100, timeout), ());
+        queue.wait(write(1, 98 + timeout, timeout), ());
         queue.on_applied(ms(99 + timeout), slot);
         queue.poll(ms(99 + timeout)).unwrap().1
     });
     assert!(matches!(verdicts, [Verdict::Propose(_), Verdict::Reject]));
+}
+
+#[test]
+fn write_near_its_deadline_is_proposed_if_no_more_writes_arrive() {
+    let (mut queue, slot) = blocked_queue();
+    queue.wait(write(1, 100, 600), ());
+    queue.on_applied(ms(699), slot);
+    assert!(matches!(queue.poll(ms(699)), Some(((), Verdict::Propose(_)))));
 }
 
 #[test]

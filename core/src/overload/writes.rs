@@ -15,6 +15,7 @@
 //!
 //! - A rejected write was never proposed.
 //! - A light connection's write is not rejected on arrival.
+//! - Once no more writes arrive, the waiting ones are not rejected: a finite burst is slowed down, but not cut.
 //! - Only a measured wait starts the shedding. A predicted one merely continues it.
 
 use core::net::SocketAddr;
@@ -115,6 +116,8 @@ pub struct WriteQueue<T> {
     /// The write that was proposed last.
     newest: Option<RequestId>,
     connections: Connections,
+    /// When a write last joined the queue.
+    joined_at: Duration,
     /// When the allowance for passing the queue is whole again.
     bypass_full_at: Duration,
     /// `None` while no ticks are needed. A tick that is overdue shows that the member gets no CPU.
@@ -128,6 +131,7 @@ impl<T> Default for WriteQueue<T> {
             window: Window::default(),
             newest: None,
             connections: Connections::default(),
+            joined_at: Duration::ZERO,
             bypass_full_at: Duration::ZERO,
             tick_due: None,
         }
@@ -257,6 +261,7 @@ impl<T> WriteQueue<T> {
     }
 
     pub fn wait(&mut self, write: Write, waiter: T) {
+        self.joined_at = write.arrived;
         self.queue.push(write.id, OVERHEAD + write.bytes, (write, waiter));
     }
 
@@ -341,8 +346,14 @@ impl<T> WriteQueue<T> {
     /// serving it would help no client.
     fn is_too_late(&self, now: Duration, write: Write) -> bool {
         let waited = now.saturating_sub(write.arrived);
+        let is_shedding = self.connections.is_shedding(now, write.id.connection);
+        // A rejection only makes room for younger writes. Without any, this one had better use its last chance.
+        let has_burst_ended = !is_shedding && self.joined_at + write.timeout / 2 < now;
+        if has_burst_ended {
+            return false;
+        }
         let is_saturated = self.window.time_for(now, 0).is_some();
-        if is_saturated || self.connections.is_shedding(now, write.id.connection) {
+        if is_saturated || is_shedding {
             let time_needed = (3 * self.window.target()).min(write.timeout / 2);
             return write.timeout < waited + time_needed;
         }

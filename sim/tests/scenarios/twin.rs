@@ -242,6 +242,11 @@ fn abandoned_lease_expires_on_time_despite_a_handover() {
 }
 
 #[test]
+fn burst_that_needs_nearly_all_of_its_deadline_is_not_cut() {
+    assert_no_harm(&Situation::draw(20_133));
+}
+
+#[test]
 fn import_is_not_held_back_on_a_disk_that_has_just_slowed_down() {
     let import = client(GO, None, Work::Import { start_millis: 1_100, puts: 600, value_bytes: 50_000 });
     let slowed = three_members(12_000, &[spell(1_000, 11_000, slow_disks(300))], &[import]);
