@@ -84,7 +84,7 @@ KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2
   backup-drill lease-drill lock-drill sick-drill overload-drill preflight-drill recipes-drill bench-overload bench-sick proxy-drill alert-test alert-drill deploy-test install-test bench bench-kubernetes bench-smoke bench-startup same-answers second-opinion-mutants \
   second-opinion kills full-disks model-larger start-times explore programs bench-raft bench-sick
 .PHONY: release release-test release-check deny portable-test test-quick check-extras mutants-scripted memory-limit-test
-.PHONY: campaign campaign-test mutants-sample soak soak-mutants twin sim-twin
+.PHONY: campaign campaign-test mutants-sample soak soak-mutants twin sim-twin command-reference
 
 help:
 	@awk -F ':.*## ' '/^##@ / { printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } /^[a-z-]+:.*## / { printf "  %-18s %s\n", $$1, $$2 }' Makefile
@@ -148,7 +148,7 @@ portable-test: ## Test real members on the fallbacks for systems other than Linu
 	cargo test --workspace --exclude detcd-sim --features detcd-io/portable --test process -- kills lease watch maintenance compaction import snapshot leadership --skip disks::full --skip installed_snapshot
 
 release-check: ## Lint the release scripts and the GitHub workflow (needs mypy, shellcheck and actionlint)
-	mypy --strict --cache-dir target/mypy sim/campaign.py bench/*.py deploy/release tests/deploy/test_release.py tests/deploy/test_kubeadm.py tests/deploy/test_chart*.py tests/deploy/node/*.py
+	mypy --strict --cache-dir target/mypy sim/campaign.py bench/*.py deploy/release tests/deploy/command_reference.py tests/deploy/test_release.py tests/deploy/test_kubeadm.py tests/deploy/test_chart*.py tests/deploy/node/*.py
 	mypy --strict --ignore-missing-imports --cache-dir target/mypy tests/clients/python/twin_driver.py
 	shellcheck tests/clients/install.sh deploy/*.sh deploy/release/*.sh deploy/release/debian/p* tests/deny.sh tests/rustc.sh sim/tests/mutants-sample.sh tests/deploy/node/*.sh
 	actionlint
@@ -318,6 +318,9 @@ alert-test: ## Test the alert rules (needs promtool)
 
 alert-drill: build alert-test ## Fire the alerts with real faults (ONLY; needs Prometheus, jsonnet and strace)
 	cd tests/conformance && go run ./cmd/drill alerts -detcd $(RELEASE)/detcd $(if $(ONLY),-only $(ONLY))
+
+command-reference: build ## Generate docs/reference/commands.md from the help of the tools
+	page="$$(PATH="$(RELEASE):$$PATH" python3 -B tests/deploy/command_reference.py)" && printf '%s\n' "$$page" >docs/reference/commands.md
 
 deploy-test: build ## Test the systemd and container files and the Helm chart (PARTS)
 	./tests/deploy/run.sh $(RELEASE) $(PARTS)

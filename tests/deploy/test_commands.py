@@ -8,6 +8,8 @@ import tempfile
 import unittest
 from pathlib import Path
 
+import command_reference
+
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted(ROOT.glob("docs/**/*.md"))]
 BLOCK = re.compile(r"```(\w*)\n(.*?)```", re.DOTALL)
@@ -47,6 +49,10 @@ class Commands(unittest.TestCase):
                 # Prose may leave out a flag's value, which then takes the first --help.
                 result = subprocess.run([*words, "--help", "--help"], capture_output=True, text=True, timeout=60)
                 self.assertNotRegex(result.stderr, "unexpected argument|unrecognized subcommand|not defined")
+
+    def test_reference_has_the_current_help(self):
+        page = (ROOT / "docs/reference/commands.md").read_text()
+        self.assertEqual(page, command_reference.page(), "run make command-reference")
 
     def test_make_knows_each_target(self):
         makefile = (ROOT / "Makefile").read_text()
