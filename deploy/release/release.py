@@ -36,18 +36,18 @@ class Build:
         machine = MACHINES[architecture]
         self.suffix = f"{VERSION}-linux-{machine}"
         self.system = system_files.collect(architecture, work)
-        self.built, toolchain = map(Path, output(DEPLOY / "release/compile.sh", architecture).splitlines())
+        self.built, toolchain, rust = map(Path, output(DEPLOY / "release/compile.sh", architecture).splitlines())
         for program in "detcd", "detcdctl", "detcdutl":
             check_portable(self.built / program)
         self.env = {"MACHINE": machine, "CROSS": f"{toolchain}/bin/{machine}-conda-linux-gnu-"}
         if architecture == "arm64":
             self.env |= {"EMULATOR": "qemu-aarch64-static", "QEMU_LD_PREFIX": str(self.system)}
 
-        inventory = Inventory(toolchain, f"{machine}-unknown-linux-gnu")
+        inventory = Inventory(rust, f"{machine}-unknown-linux-gnu")
         notices, sbom = work / "THIRD-PARTY-NOTICES", artifacts / f"detcd-{self.suffix}.cdx.json"
         notices.write_text(inventory.notices(), "utf-8")
         sbom.write_text(inventory.sbom(VERSION))
-        self.documents = [notices, sbom, toolchain / "share/doc/rust/COPYRIGHT-library.html"]
+        self.documents = [notices, sbom, rust / "share/doc/rust/COPYRIGHT-library.html"]
 
     def tarballs(self) -> None:
         output(DEPLOY / "package.sh", self.built, self.artifacts, *self.documents, env=self.env)
