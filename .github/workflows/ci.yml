@@ -33,8 +33,8 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           environment-name: tools
-          create-args: cargo-deny=0.19 actionlint shellcheck mypy pyyaml types-pyyaml
-      - run: rustup toolchain install 1.95.0 --profile default && rustup default 1.95.0
+          create-args: python=3.15 cargo-deny=0.19 actionlint shellcheck mypy pyyaml types-pyyaml
+      - run: rustup toolchain install 1.100.1 --profile default && rustup default 1.100.1
       - run: make release-check
       # Without root, the tests that need namespaces are skipped.
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run
@@ -45,7 +45,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with: {persist-credentials: false}
-      - run: rustup toolchain install 1.95.0 --profile minimal && rustup default 1.95.0
+      - run: rustup toolchain install 1.100.1 --profile minimal && rustup default 1.100.1
       - run: make portable-test
 
   release:
@@ -57,19 +57,20 @@ jobs:
       image: debian:12
       # The tests create namespaces, and overlay mounts under /var/tmp.
       options: --privileged --volume /var/tmp
-    defaults:
-      run:
-        shell: bash
     steps:
       - run: |
           apt-get update
-          apt-get install --yes --no-install-recommends build-essential ca-certificates git python3 qemu-user-static \
+          apt-get install --yes --no-install-recommends build-essential ca-certificates curl git qemu-user-static \
             dnsmasq-base iproute2 procps umoci
+          curl --proto '=https' --silent --show-error --fail https://sh.rustup.rs | sh -s -- -y --default-toolchain none
+          echo "$HOME/.cargo/bin" >>"$GITHUB_PATH"
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v4
         with: {persist-credentials: false}
       - uses: mamba-org/setup-micromamba@v2
-        with: {init-shell: none}
+        with:
+          environment-name: tools
+          create-args: python=3.15
       - run: make release
       - run: make release-test
       - uses: actions/upload-artifact@v4

@@ -20,7 +20,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with: {persist-credentials: false}
-      - run: rustup toolchain install 1.95.0 nightly --profile minimal && rustup default 1.95.0
+      - run: rustup toolchain install 1.100.1 nightly --profile minimal && rustup default 1.100.1
       - run: cargo install --locked cargo-fuzz
       - uses: actions/cache@v4
         with:
@@ -66,7 +66,7 @@ jobs:
         with:
           environment-name: tools
           create-args: seaweedfs
-      - run: rustup toolchain install 1.95.0 --profile minimal && rustup default 1.95.0
+      - run: rustup toolchain install 1.100.1 --profile minimal && rustup default 1.100.1
       - run: |
           mkdir /tmp/run
           sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" TMPDIR=/tmp/run make ${{ matrix.target }} "SEED=${GITHUB_RUN_NUMBER}0000"

@@ -78,7 +78,7 @@ impl Readers {
 
     fn try_acquire(&self) -> bool {
         for _ in 0..SPINS_MAX {
-            if self.permits.fetch_update(Relaxed, Relaxed, |permits| permits.checked_sub(1)).is_ok() {
+            if self.permits.try_update(Relaxed, Relaxed, |permits| permits.checked_sub(1)).is_ok() {
                 return true;
             }
             std::hint::spin_loop();

@@ -3,7 +3,7 @@
 //! The composition root seeds ChaCha from the operating system in production, and from the run's seed in simulation.
 
 use rand_chacha::ChaCha8Rng;
-use rand_chacha::rand_core::{RngCore as _, SeedableRng as _};
+use rand_chacha::rand_core::{Rng as _, SeedableRng as _};
 
 /// A seeded random number generator.
 #[derive(Clone, Debug)]

@@ -226,7 +226,7 @@ impl Account {
     /// Adds `bytes` if they fit into the share and the current loan. Returns the usage before.
     fn try_add(&self, bytes: usize, priority: Priority) -> Option<usize> {
         let limit = self.limit(priority).saturating_add(self.loan.load(SeqCst));
-        self.used.fetch_update(SeqCst, SeqCst, |used| used.checked_add(bytes).filter(|sum| *sum <= limit)).ok()
+        self.used.try_update(SeqCst, SeqCst, |used| used.checked_add(bytes).filter(|sum| *sum <= limit)).ok()
     }
 
     /// Like [`Self::try_add`], but first borrows the bytes that do not fit.

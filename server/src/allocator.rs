@@ -5,11 +5,9 @@
 
 use std::ffi::c_long;
 
-use libmimalloc_sys::mi_option_t;
+use libmimalloc_sys::mi_option_purge_delay;
 
-/// mimalloc's ID for the purge delay option: the milliseconds after which any thread that frees memory returns all
-/// unused memory to the OS.
-const PURGE_DELAY: mi_option_t = 15;
+/// After this delay, any thread that frees memory returns all unused memory to the OS.
 /// Other threads purge only if the background thread has not run for this long.
 const PURGE_DELAY_MILLIS: c_long = 10_000;
 
@@ -28,18 +26,5 @@ pub(crate) fn purge() {
 #[expect(unsafe_code, reason = "allocator FFI call without pointers")]
 pub(crate) fn defer_purging() {
     // SAFETY: the option ID is valid, and no other thread exists yet that could read the option.
-    unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MILLIS) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The bindings have no constant for this option. It is the only one that defaults to one second.
-    #[test]
-    #[expect(unsafe_code, reason = "allocator FFI call without pointers")]
-    fn purge_delay_option_id_is_correct() {
-        // SAFETY: `mi_option_get` only reads, and validates the option ID.
-        assert_eq!(unsafe { libmimalloc_sys::mi_option_get(PURGE_DELAY) }, 1_000);
-    }
+    unsafe { libmimalloc_sys::mi_option_set_default(mi_option_purge_delay, PURGE_DELAY_MILLIS) }
 }

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 const BYTES_MAX: usize = 16 << 20;
 
 pub(crate) fn write(mut writer: impl Write, value: &impl Serialize) -> io::Result<()> {
-    let body = postcard::to_allocvec(value).map_err(io::Error::other)?;
+    let body = postcard::to_vec(value).map_err(io::Error::other)?;
     if BYTES_MAX < body.len() {
         return Err(io::Error::other("frame too large"));
     }

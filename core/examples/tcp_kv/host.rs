@@ -115,7 +115,7 @@ impl Host {
         // Random, so that tickets differ across members and restarts.
         let ticket = Ticket(getrandom::u64().map_err(|error| error.to_string())?);
         if let Request::Write(command) = &request {
-            let payload = postcard::to_allocvec(&(ticket, command))?;
+            let payload = postcard::to_vec(&(ticket, command))?;
             if COMMAND_BYTES_MAX < payload.len() {
                 let _ = reply.send(Err("command too large".into()));
                 return Ok(());

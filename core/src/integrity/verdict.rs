@@ -32,7 +32,7 @@ pub enum Verdict {
 pub fn decide(local: Observation, others: &[Observation], members: usize) -> Verdict {
     let mut groups = BTreeMap::<(bool, Option<u32>), Vec<MemberId>>::new();
     for observation in [local].iter().chain(others) {
-        let hash = Some(observation.hash).filter(|_| observation.compact_revision == local.compact_revision);
+        let hash = (observation.compact_revision == local.compact_revision).then_some(observation.hash);
         if hash.is_some() || observation.is_ahead {
             groups.entry((observation.is_ahead, hash)).or_default().push(observation.member);
         }

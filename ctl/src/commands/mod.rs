@@ -122,7 +122,6 @@ enum Online {
 }
 
 /// Runs `detcdctl`.
-#[must_use]
 pub fn main() -> ExitCode {
     failure::finish(run())
 }

@@ -1,7 +1,7 @@
 //! Verifies the integrity of a backup. `snapshot save` appends the SHA-256 of the preceding bytes.
 
 use std::fs::File;
-use std::io::{self, BufReader, Read as _};
+use std::io::{self, BufRead as _, BufReader, Read};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
@@ -37,10 +37,13 @@ pub(super) fn read_trailer(path: &Path) -> Result<Checksum, ToolError> {
 
 /// Appends the checksum to a database file.
 pub(super) fn append(path: &Path) -> io::Result<()> {
-    let file = File::options().read(true).write(true).open(path)?;
-    let mut hasher = Sha256::new();
-    let bytes = io::copy(&mut BufReader::with_capacity(BUFFER_BYTES, &file), &mut hasher)?;
-    file.write_all_at(&hasher.finalize(), bytes)
+    append_to(&File::options().read(true).write(true).open(path)?)
+}
+
+/// Appends the checksum to an open database file, whose read position must be at its start.
+pub(super) fn append_to(file: &File) -> io::Result<()> {
+    let checksum = Checksum::of(file)?;
+    file.write_all_at(&checksum.digest, checksum.bytes)
 }
 
 /// Warns about a checksum mismatch, for read-only commands, which continue as etcdutl's do. A file without a checksum
@@ -52,21 +55,36 @@ pub(super) fn warn_if_corrupt(path: &Path) {
 }
 
 impl Checksum {
+    /// Hashes everything that `source` yields.
+    fn of(source: impl Read) -> io::Result<Self> {
+        let mut reader = BufReader::with_capacity(BUFFER_BYTES, source);
+        let (mut hasher, mut bytes) = (Sha256::new(), 0);
+        loop {
+            let chunk = match reader.fill_buf() {
+                Ok([]) => return Ok(Self { bytes, digest: hasher.finalize().into() }),
+                Ok(chunk) => chunk,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                Err(error) => return Err(error),
+            };
+            hasher.update(chunk);
+            let length = chunk.len();
+            reader.consume(length);
+            bytes += length as u64;
+        }
+    }
+
     /// Hashes the whole file and compares the digests.
     pub(super) fn verify(&self, path: &Path) -> Result<(), ToolError> {
         let file = File::open(path).map_err(Fault::disk("open", path))?;
-        let mut hasher = Sha256::new();
-        let mut reader = BufReader::with_capacity(BUFFER_BYTES, file.take(self.bytes));
-        io::copy(&mut reader, &mut hasher).map_err(Fault::disk("read", path))?;
-        let actual = hasher.finalize();
-        let expected = sha2::digest::Output::<Sha256>::from(self.digest);
-        if actual == expected {
+        let actual = Self::of(file.take(self.bytes)).map_err(Fault::disk("read", path))?;
+        if actual.digest == self.digest {
             return Ok(());
         }
-        Err(ToolError::Checksum {
-            path: path.to_owned(),
-            expected: format!("{expected:x}"),
-            found: format!("{actual:x}"),
-        })
+        Err(ToolError::Checksum { path: path.to_owned(), expected: self.hex(), found: actual.hex() })
+    }
+
+    /// The digest as `sha256sum` prints it.
+    fn hex(&self) -> String {
+        self.digest.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 }

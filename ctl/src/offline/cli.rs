@@ -92,7 +92,6 @@ fn quota(text: &str) -> Result<u64, &'static str> {
 }
 
 /// Runs `detcdutl`.
-#[must_use]
 pub fn main() -> ExitCode {
     failure::finish(run())
 }

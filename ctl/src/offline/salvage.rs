@@ -4,7 +4,6 @@
 //! newest value is corrupt is left out, so that no client mistakes an older value for the current one.
 
 use std::collections::BTreeMap;
-use std::io::{self, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
@@ -15,7 +14,6 @@ use detcd_io::store::buckets::{self, Bucket, RevisionKey, RowHead, RowKind};
 use detcd_io::store::lmdb::pages::PageFile;
 use detcd_proto::authpb;
 use prost::Message as _;
-use sha2::{Digest as _, Sha256};
 
 use super::inspection::{Checked, Inspection};
 use crate::failure::Outcome;
@@ -177,11 +175,9 @@ impl<'a> Backup<'a> {
     fn finish(mut self) -> Result<(), Fault> {
         let finished = self.writer.finish();
         self.flush()?;
-        let mut file = self.file.file();
-        let mut hasher = Sha256::new();
+        let file = self.file.file();
         file.write_all_at(&finished.metas, 0)
-            .and_then(|()| io::copy(&mut file, &mut hasher))
-            .and_then(|_| file.write_all(&hasher.finalize()))
+            .and_then(|()| super::checksum::append_to(file))
             .map_err(Fault::disk("write", self.path))?;
         self.file.commit().map_err(Fault::disk("sync", self.path))
     }

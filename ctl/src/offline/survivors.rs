@@ -142,5 +142,5 @@ fn read_survivor(
         Some(LogPosition { term, index }) => Survivor { term, index, is_damaged, ..survivor },
         None => Survivor { is_damaged, ..survivor },
     });
-    Ok((survivor, Some(applied).filter(|_| !damage.in_store)))
+    Ok((survivor, (!damage.in_store).then_some(applied)))
 }

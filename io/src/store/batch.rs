@@ -169,8 +169,7 @@ impl Batch {
 
     /// All table changes, including the applied index and term: everything that a backend writes besides the rows.
     pub fn table_changes(&self) -> impl Iterator<Item = (Bucket, &[u8], Option<Bytes>)> + '_ {
-        let term =
-            Some(Bytes::copy_from_slice(&self.applied.term.0.to_be_bytes())).filter(|_| self.applied.term.0 != 0);
+        let term = (self.applied.term.0 != 0).then(|| Bytes::copy_from_slice(&self.applied.term.0.to_be_bytes()));
         let index = Bytes::copy_from_slice(&self.applied.index.0.to_be_bytes());
         let term = term.map(|term| (Bucket::Meta, buckets::APPLIED_TERM, Some(term)));
         self.tables

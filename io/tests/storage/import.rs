@@ -191,7 +191,7 @@ fn boot_error(change: impl FnOnce(&mut Vec<u8>)) -> String {
 
 #[test]
 fn invalid_database_is_reported_with_offset_and_cause() {
-    let message = boot_error(|db| db.truncate(0));
+    let message = boot_error(Vec::clear);
     assert_eq!(
         message,
         "d/member/snap/db is corrupt at byte 0: no valid meta page: not a bbolt database, or both meta pages are corrupt"

@@ -81,7 +81,7 @@ impl Model {
             Op::Commit => {
                 self.state.commit = Index(self.entries.len() as u64);
                 let is_first = self.state == HardState::default();
-                let hard_state = Some(self.state).filter(|_| !is_first);
+                let hard_state = (!is_first).then_some(self.state);
                 Some(Write { snapshot: None, entries: Vec::new(), hard_state, sync: Sync::NotNeeded })
             }
             Op::Snapshot | Op::Reopen => None,

@@ -110,7 +110,7 @@ impl<'a, B: Backend> Proposer<'a, B> {
         if let Some((remaining, revision)) = ambiguous_writes
             && result.as_ref().is_ok_and(|applied| applied.reply.is_ok())
             && revision < self.member.store().current()
-            && remaining.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| count.checked_sub(1)).is_ok()
+            && remaining.try_update(Ordering::Relaxed, Ordering::Relaxed, |count| count.checked_sub(1)).is_ok()
         {
             return Err(Refused::Timeout.into());
         }

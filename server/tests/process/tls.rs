@@ -242,8 +242,7 @@ async fn rolling_migration_to_peer_tls_and_back() {
     ];
     // First give every member the files to dial over TLS, then switch the peer URLs one member at a time.
     for scheme in ["", "https", "http"] {
-        for index in 0..3 {
-            let node = &mut cluster.nodes[index];
+        for node in &mut cluster.nodes {
             let url = format!("{scheme}://127.0.0.1:{}", node.test_dir.peer_port);
             if scheme.is_empty() {
                 node.test_dir.add_args(&flags.each_ref().map(String::as_str));

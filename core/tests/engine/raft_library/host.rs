@@ -87,7 +87,7 @@ fn serialized_message_is_stable_in_binary_and_text_formats() {
     let message =
         Message::Append { term: Term(2), previous: entry(4, 1).mark(), entries: vec![entry(5, 2)], commit: Index(3) };
     let binary = [1, 2, 1, 4, 1, 2, 5, 0, 1, 255, 3];
-    assert_eq!(postcard::to_allocvec(&message).unwrap(), binary);
+    assert_eq!(postcard::to_vec(&message).unwrap(), binary);
     assert_eq!(postcard::from_bytes::<Message>(&binary).unwrap(), message);
     let text = concat!(
         r#"{"Append":{"term":2,"previous":{"term":1,"index":4},"#,

@@ -84,7 +84,7 @@ impl Generation {
         let to_fault = |action| move |error| fault(directory, action, error);
         let tables = tables::open(&env).map_err(to_fault("open"))?;
         let file = fs::File::options().read(true).write(true).open(&path).map_err(Fault::disk("open", &path))?;
-        let page_bytes = u64::from(env.stat().page_size);
+        let page_bytes = u64::from(env.unnamed_database_stat().page_size);
         let reserved = AtomicU64::new(0);
         let directory = directory.to_owned();
         let put_floor = AtomicU64::new(reserve.minimum());

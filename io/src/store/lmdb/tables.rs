@@ -1,7 +1,7 @@
 //! Creates the tables of an LMDB file, and recognizes its format when it is opened.
 
 use heed::types::Bytes as Raw;
-use heed::{Database, Env, MdbError, WithoutTls};
+use heed::{CommitOrAbort, Database, Env, MdbError, WithoutTls};
 
 use crate::store::buckets::Bucket;
 use crate::store::checked::Format;
@@ -11,7 +11,7 @@ use crate::store::checked::summary::Summary;
 /// then fails with `MDB_INCOMPATIBLE`, before they can mistake the store for an empty one.
 pub(super) const SUMMARY_KEY: &[u8] = b"alarm";
 
-pub(super) type Table = Database<Raw, Raw>;
+pub(super) type Table = Database<'static, Raw, Raw>;
 
 pub(super) struct Tables {
     pub(super) format: Format,
@@ -30,25 +30,32 @@ pub(super) fn table_name(format: Format, bucket: Bucket) -> String {
 
 /// Creates empty format 2 tables.
 pub(super) fn create(env: &Env<WithoutTls>) -> Result<(), heed::Error> {
-    let mut transaction = env.write_txn()?;
-    for bucket in Bucket::ALL {
-        let _: Table = env.create_database(&mut transaction, Some(&table_name(Format::V2, bucket)))?;
-    }
-    let main: Table = env.create_database(&mut transaction, None)?;
-    main.put(&mut transaction, SUMMARY_KEY, &Summary::default().encode())?;
-    transaction.commit()
+    let created = env.create_databases_and_commit(env.write_txn()?, |opener, transaction| {
+        for bucket in Bucket::ALL {
+            opener.create_database::<Raw, Raw>(transaction, Some(&table_name(Format::V2, bucket)))?;
+        }
+        let main = opener.create_database::<Raw, Raw>(transaction, None)?;
+        main.put(transaction, SUMMARY_KEY, &Summary::default().encode())?;
+        Ok(CommitOrAbort::<(), ()>::Commit(()))
+    });
+    created.map(CommitOrAbort::unwrap_commit)
 }
 
 /// Opens the tables without writing. A missing table is corruption, because a file has all of them from its creation.
 pub(super) fn open(env: &Env<WithoutTls>) -> Result<Tables, heed::Error> {
-    let transaction = env.read_txn()?;
-    let open = |name: Option<&str>| env.open_database(&transaction, name)?.ok_or(heed::Error::Mdb(MdbError::NotFound));
-    let main: Table = open(None)?;
-    let is_v1 = main.get(&transaction, Bucket::Key.name().as_bytes())?.is_some();
-    let format = if is_v1 { Format::V1 } else { Format::V2 };
-    let buckets = Bucket::ALL.into_iter().map(|bucket| open(Some(&table_name(format, bucket))));
-    let buckets = buckets.collect::<Result<_, _>>()?;
-    // Keeps the handles valid after this transaction.
-    transaction.commit()?;
-    Ok(Tables { format, main, buckets })
+    let mut format = Format::V2;
+    // The commit keeps the handles valid after this transaction.
+    let opened = env.open_databases_and_commit(env.read_txn()?, |opener, transaction| {
+        let open = |name: Option<&str>| {
+            opener.open_database::<Raw, Raw>(transaction, name)?.ok_or(heed::Error::Mdb(MdbError::NotFound))
+        };
+        let main = open(None)?;
+        if main.get(transaction, Bucket::Key.name().as_bytes())?.is_some() {
+            format = Format::V1;
+        }
+        let buckets = Bucket::ALL.map(|bucket| open(Some(&table_name(format, bucket))));
+        Ok::<_, heed::Error>(CommitOrAbort::<_, ()>::Commit((main, buckets)))
+    });
+    let (main, buckets) = opened?.unwrap_commit();
+    Ok(Tables { format, main, buckets: buckets.into_iter().collect::<Result<_, _>>()? })
 }

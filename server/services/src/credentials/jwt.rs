@@ -268,7 +268,7 @@ macro_rules! curve {
                 let secret = $name::SecretKey::from_pkcs8_der(key.secret_der()).ok()?;
                 SigningKey::from_slice(&secret.to_bytes()).ok()
             })?;
-            let own = pair.as_ref().map(|pair| VerifyingKey::from(pair).to_encoded_point(false).as_bytes().to_vec());
+            let own = pair.as_ref().map(|pair| VerifyingKey::from(pair).to_sec1_point(false).as_bytes().to_vec());
             let public = verification_key(own, public_key(public)?)?;
             let key = VerifyingKey::from_sec1_bytes(&public).map_err(|_| KeyError::Public)?;
             let sign = pair.map(|pair| -> Sign {

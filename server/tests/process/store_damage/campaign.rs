@@ -30,7 +30,7 @@ fn seeds(default_count: u64) -> std::ops::Range<u64> {
 fn used_pages(path: &Path) -> Vec<Vec<u8>> {
     let (file, mut bytes) = (File::open(path).unwrap(), vec![0; 2 << 20]);
     let length = file.read_at(&mut bytes, 0).unwrap();
-    let mut pages: Vec<Vec<u8>> = bytes[..length].chunks_exact(PAGE_BYTES).map(<[u8]>::to_vec).collect();
+    let mut pages: Vec<Vec<u8>> = bytes[..length].as_chunks::<PAGE_BYTES>().0.iter().map(Vec::from).collect();
     pages.truncate(pages.iter().rposition(|page| **page != [0; PAGE_BYTES]).unwrap() + 1);
     pages
 }

@@ -49,7 +49,7 @@ impl Extensions {
     /// Returns whether the extension is fully understood.
     fn add(&mut self, oid: &[u8], is_critical: bool, mut value: Reader<'_>) -> Result<bool, Malformed> {
         // RFC 5280 forbids marking some extensions as critical.
-        let mut non_critical = Some(value).filter(|_| !is_critical);
+        let mut non_critical = (!is_critical).then_some(value);
         let (name, parsed) = match oid {
             [0x55, 0x1D, 14] => {
                 let id = non_critical.as_mut().and_then(|value| value.read(OCTET_STRING));
