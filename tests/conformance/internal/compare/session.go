@@ -257,8 +257,7 @@ func one[M proto.Message](response M, err error) Outcome {
 // failure extracts the code and text from a gRPC status, or from the type in which the official client wraps etcd's
 // errors.
 func failure(responses []proto.Message, err error) Outcome {
-	var etcdErr rpctypes.EtcdError
-	if errors.As(err, &etcdErr) {
+	if etcdErr, ok := errors.AsType[rpctypes.EtcdError](err); ok {
 		return Outcome{Responses: responses, Code: etcdErr.Code(), Text: etcdErr.Error()}
 	}
 	st := status.Convert(err)

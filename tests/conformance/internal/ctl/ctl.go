@@ -137,7 +137,7 @@ func run(ctx context.Context, etcdctl string, member *process.Member, s step) st
 // errorLine drops the client's log lines, which contain timestamps and addresses.
 func errorLine(stderr string) string {
 	var kept []string
-	for _, line := range strings.Split(stderr, "\n") {
+	for line := range strings.SplitSeq(stderr, "\n") {
 		if line != "" && !strings.HasPrefix(line, "{") {
 			kept = append(kept, line)
 		}

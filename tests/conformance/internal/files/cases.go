@@ -120,8 +120,8 @@ func bigEntry(term, index uint64) write {
 func snapshot(term, index uint64) write {
 	return func(w *wal.WAL) error {
 		return w.SaveSnapshot(&walpb.Snapshot{
-			Index: proto.Uint64(index), Term: proto.Uint64(term),
-			ConfState: &raftpb.ConfState{Voters: []uint64{0xa1}, AutoLeave: proto.Bool(false)},
+			Index: new(index), Term: new(term),
+			ConfState: &raftpb.ConfState{Voters: []uint64{0xa1}, AutoLeave: new(false)},
 		})
 	}
 }
@@ -144,7 +144,7 @@ func configuration(w *wal.WAL) error {
 }
 
 func state(term, commit uint64) *raftpb.HardState {
-	return &raftpb.HardState{Term: proto.Uint64(term), Vote: proto.Uint64(0xa1), Commit: proto.Uint64(commit)}
+	return &raftpb.HardState{Term: new(term), Vote: proto.Uint64(0xa1), Commit: new(commit)}
 }
 
 func putEntry(term, index uint64, size int) (*raftpb.Entry, error) {
@@ -157,7 +157,7 @@ func putEntry(term, index uint64, size int) (*raftpb.Entry, error) {
 		Put:    &pb.PutRequest{Key: []byte("key"), Value: value},
 	}
 	data, err := proto.MarshalOptions{Deterministic: true}.Marshal(request)
-	return &raftpb.Entry{Term: proto.Uint64(term), Index: proto.Uint64(index), Data: data}, err
+	return &raftpb.Entry{Term: new(term), Index: new(index), Data: data}, err
 }
 
 // segments lists the WAL's segment files in order.

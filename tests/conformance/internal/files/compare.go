@@ -171,7 +171,7 @@ func normalise(entry *raftpb.Entry) (item, error) {
 		if err := proto.Unmarshal(entry.GetData(), &change); err != nil {
 			return out, fmt.Errorf("entry %d: %w", entry.GetIndex(), err)
 		}
-		change.Id = proto.Uint64(min(change.GetId(), 1))
+		change.Id = new(min(change.GetId(), 1))
 		// detcd records what it has checked in fields that etcd skips (change-pending, max-learners).
 		change.ProtoReflect().SetUnknown(nil)
 		body, err := proto.MarshalOptions{Deterministic: true}.Marshal(&change)

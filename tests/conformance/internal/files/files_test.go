@@ -110,7 +110,7 @@ func logOf(requests ...*pb.InternalRaftRequest) *Log {
 		if err != nil {
 			panic(err)
 		}
-		log.Entries = append(log.Entries, &raftpb.Entry{Term: proto.Uint64(2), Index: proto.Uint64(uint64(i + 1)), Data: data})
+		log.Entries = append(log.Entries, &raftpb.Entry{Term: proto.Uint64(2), Index: new(uint64(i + 1)), Data: data})
 	}
 	return log
 }

@@ -83,7 +83,7 @@ func edit(path string, change func(frames []frame, data []byte) ([]byte, error))
 func appendRecord(path string, kind int64, content []byte) error {
 	return edit(path, func(frames []frame, data []byte) ([]byte, error) {
 		running := frames[len(frames)-1].record.GetCrc()
-		record := &walpb.Record{Type: &kind, Crc: proto.Uint32(crc32.Update(running, castagnoli, content)), Data: content}
+		record := &walpb.Record{Type: &kind, Crc: new(crc32.Update(running, castagnoli, content)), Data: content}
 		more, err := encodeFrame(record)
 		return append(data, more...), err
 	})

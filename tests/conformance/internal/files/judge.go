@@ -13,7 +13,6 @@ import (
 	"go.etcd.io/etcd/server/v3/storage/wal"
 	"go.etcd.io/etcd/server/v3/storage/wal/walpb"
 	"go.uber.org/zap"
-	"google.golang.org/protobuf/proto"
 )
 
 // Expectation records how etcd's code reads a WAL. It is stored as JSON next to each WAL in the corpus. Indexes and
@@ -122,7 +121,7 @@ func readLog(dir string, start *walpb.Snapshot) (out ReadResult) {
 	err := func() (err error) {
 		defer recoverAsError(&err)
 		// The reader retains the snapshot, so pass it a copy.
-		at := &walpb.Snapshot{Index: proto.Uint64(start.GetIndex()), Term: proto.Uint64(start.GetTerm())}
+		at := &walpb.Snapshot{Index: new(start.GetIndex()), Term: new(start.GetTerm())}
 		opened, err := wal.Open(zap.NewNop(), dir, at)
 		if err != nil {
 			return err

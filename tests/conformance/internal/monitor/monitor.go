@@ -266,7 +266,7 @@ func describeVars(member *process.Member) (string, error) {
 		return "", err
 	}
 	var order []string
-	for _, line := range strings.Split(body, "\n") {
+	for line := range strings.SplitSeq(body, "\n") {
 		if name, _, ok := strings.Cut(line, `": `); ok {
 			order = append(order, strings.TrimPrefix(name, `"`))
 		}

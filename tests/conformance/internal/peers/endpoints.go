@@ -83,7 +83,7 @@ func requests(cluster, member string, id uint64) []peerRequest {
 		}
 	}
 	message := func(kind rpb.MessageType, to uint64) []byte {
-		return mustMarshal(&rpb.Message{Type: kind.Enum(), From: proto.Uint64(2), To: proto.Uint64(to), Term: proto.Uint64(1)})
+		return mustMarshal(&rpb.Message{Type: kind.Enum(), From: proto.Uint64(2), To: new(to), Term: proto.Uint64(1)})
 	}
 	post := func(name string, body []byte) {
 		all = append(all, peerRequest{name: "POST /raft " + name, line: "POST /raft", headers: ok, body: body})
@@ -103,7 +103,7 @@ func requests(cluster, member string, id uint64) []peerRequest {
 	snapshot("truncated", 100, heartbeat)
 	snapshot("with a huge length", 1<<40, heartbeat)
 	snapshot("without a snapshot", uint64(len(message(rpb.MsgSnap, id))), message(rpb.MsgSnap, id))
-	stray := mustMarshal(&rpb.Message{Type: rpb.MsgSnap.Enum(), From: proto.Uint64(2), To: proto.Uint64(id + 1), Term: proto.Uint64(1), Snapshot: &rpb.Snapshot{
+	stray := mustMarshal(&rpb.Message{Type: rpb.MsgSnap.Enum(), From: proto.Uint64(2), To: new(id + 1), Term: proto.Uint64(1), Snapshot: &rpb.Snapshot{
 		Metadata: &rpb.SnapshotMetadata{Index: proto.Uint64(1), Term: proto.Uint64(1), ConfState: &rpb.ConfState{Voters: []uint64{id}}},
 	}})
 	snapshot("for another member", uint64(len(stray)), stray)

@@ -220,7 +220,7 @@ func (c *workload) propose(ctx context.Context, leader *ensemble.Member, id uint
 	}
 	cluster, to := strconv.FormatUint(status.Header.ClusterId, 16), status.Header.MemberId
 	entry.Header = &pb.RequestHeader{ID: id}
-	message := &rpb.Message{Type: rpb.MsgProp.Enum(), To: proto.Uint64(to), From: proto.Uint64(to), Entries: []*rpb.Entry{{Data: mustMarshal(entry)}}}
+	message := &rpb.Message{Type: rpb.MsgProp.Enum(), To: new(to), From: new(to), Entries: []*rpb.Entry{{Data: mustMarshal(entry)}}}
 	response := send(leader.PeerAddr(), peerRequest{
 		line: "POST /raft", headers: peerHeaders(cluster, strconv.FormatUint(to, 16)), body: mustMarshal(message),
 	})

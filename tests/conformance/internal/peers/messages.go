@@ -130,7 +130,7 @@ func generateMessages() ([]sentMessage, error) {
 		return nil, err
 	}
 	change := func(kind pb.ConfChangeType, node uint64, context string) *pb.ConfChange {
-		return &pb.ConfChange{Type: kind.Enum(), NodeId: proto.Uint64(node), Id: proto.Uint64(77), Context: []byte(context)}
+		return &pb.ConfChange{Type: kind.Enum(), NodeId: new(node), Id: proto.Uint64(77), Context: []byte(context)}
 	}
 	steps := []func() error{
 		func() error { return c.nodes[1].Campaign() },
@@ -177,7 +177,7 @@ func generateMessages() ([]sentMessage, error) {
 		func() error {
 			return c.nodes[1].Step(&pb.Message{
 				Type: pb.MsgVote.Enum(), From: proto.Uint64(2), To: proto.Uint64(1),
-				Term: proto.Uint64(c.nodes[1].Status().GetTerm() + 1), LogTerm: proto.Uint64(1), Index: proto.Uint64(1),
+				Term: new(c.nodes[1].Status().GetTerm() + 1), LogTerm: proto.Uint64(1), Index: proto.Uint64(1),
 				Context: []byte("CampaignTransfer"),
 			})
 		},
@@ -196,7 +196,7 @@ func generateMessages() ([]sentMessage, error) {
 func (c *cluster) compact(id uint64) error {
 	storage, applied := c.storages[id], c.nodes[id].Status().Applied
 	data := []byte(`{"Root":{}}`)
-	if _, err := storage.CreateSnapshot(applied, &pb.ConfState{Voters: []uint64{1, 2, 3}, AutoLeave: proto.Bool(false)}, data); err != nil {
+	if _, err := storage.CreateSnapshot(applied, &pb.ConfState{Voters: []uint64{1, 2, 3}, AutoLeave: new(false)}, data); err != nil {
 		return err
 	}
 	return storage.Compact(applied)

@@ -133,7 +133,7 @@ func dropOtherClients(f *Finding) bool {
 
 func dropSettings(f *Finding) bool {
 	before := f.Situation.Cluster
-	f.Situation.Cluster = Cluster{Members: before.Members, Limits: Limits{MemoryMiB: before.MemoryMiB}}
+	f.Situation.Cluster = Cluster{Members: before.Members, MemoryMiB: before.MemoryMiB}
 	return f.Situation.Cluster != before
 }
 
