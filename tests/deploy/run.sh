@@ -8,7 +8,7 @@ set -euo pipefail
 here=$(dirname "$(realpath "$0")")
 fail() { echo "$*" >&2; exit 1; }
 
-[ $# -gt 0 ] || fail "usage: $0 DIRECTORY_WITH_PROGRAMS [systemd container kubernetes srv manual commands srv-etcd apiserver kubeadm release chart chart-pods chart-crds]"
+[ $# -gt 0 ] || fail "usage: $0 DIRECTORY_WITH_PROGRAMS [systemd container kubernetes srv manual commands examples-corruption examples-migration examples-recovery srv-etcd apiserver kubeadm release chart chart-pods chart-crds]"
 BUILT=$(realpath "$1")
 shift
 if [ $# = 0 ]; then
