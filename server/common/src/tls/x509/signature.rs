@@ -255,12 +255,8 @@ fn verify_ecdsa(curve: Curve, point: &[u8], hash: Hash, message: &[u8], signatur
     };
     macro_rules! with_crate {
         ($curve:ident) => {{
-            // The crates refuse a digest of less than half the field size, such as SHA-256 on P-521. Leading zeros
-            // do not change its value.
-            let digest = hash.digest(message);
-            let padded = [vec![0; (point.len() / 2).saturating_sub(digest.len())], digest].concat();
             let key = $curve::ecdsa::VerifyingKey::from_sec1_bytes(point).ok()?;
-            key.verify_prehash(&padded, &$curve::ecdsa::Signature::from_der(signature).ok()?).ok()
+            key.verify_prehash(&hash.digest(message), &$curve::ecdsa::Signature::from_der(signature).ok()?).ok()
         }};
     }
     match (curve, hash) {
