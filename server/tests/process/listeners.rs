@@ -111,16 +111,17 @@ async fn cors_and_host_whitelist_are_enforced() {
     );
 }
 
-/// Two members and a client on one machine, none of which uses a TCP port.
+/// Two members and a client on one machine, none of which uses a TCP port. Peers send their URLs in a header, so the
+/// path is not ASCII.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_and_peers_can_use_unix_sockets() {
     let directory = tempfile::tempdir().unwrap();
     let url = |name: &str| format!("unix://{}", directory.path().join(name).display());
-    let cluster = format!("a={},b={}", url("a.peer"), url("b.peer"));
+    let cluster = format!("a={},b={}", url("a.pëer"), url("b.pëer"));
     let mut members = Vec::new();
     for name in ["a", "b"] {
         let test_dir = TestDir::cluster_member(&directory.path().join(name), name, free_port(), free_port());
-        let (client, peer) = (url(&format!("{name}.client")), url(&format!("{name}.peer")));
+        let (client, peer) = (url(&format!("{name}.client")), url(&format!("{name}.pëer")));
         let test_dir = test_dir.with_args(&[
             &format!("--listen-client-urls={client}"),
             &format!("--advertise-client-urls={client}"),

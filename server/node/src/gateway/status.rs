@@ -39,7 +39,7 @@ pub(super) fn error_line(status: &Status) -> String {
 pub(super) fn error_response(status: &Status) -> Response<Body> {
     let mut response = json_response(status, as_json(status).to_string());
     if status.code() == Code::Unauthenticated
-        && let Ok(message) = HeaderValue::from_str(status.message())
+        && let Ok(message) = HeaderValue::from_bytes(status.message().as_bytes())
     {
         response.headers_mut().insert(WWW_AUTHENTICATE, message);
     }

@@ -38,7 +38,7 @@ pub(crate) fn redirect<B>(request: &Request<B>, path: &str) -> Response<Body> {
             Body::from(format!("<a href=\"{}\">Temporary Redirect</a>.\n\n", escape_html(&location)));
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
     }
-    let location = HeaderValue::try_from(location).expect("a URI's path and query form a valid header value");
+    let location = HeaderValue::from_bytes(location.as_bytes()).expect("a URI has no control characters");
     response.headers_mut().insert(LOCATION, location);
     response
 }
@@ -110,13 +110,14 @@ mod tests {
             ("//health", "/health"),
             ("/x/../health?a=b&c", "/health?a=b&c"),
             ("/./readyz//non_learner/", "/readyz/non_learner/"),
+            ("//café?a=é", "/café?a=é"),
             ("/../..", "/"),
             ("//", "/"),
         ] {
             let response = response_to(Method::GET, path, Port::Client).unwrap();
             assert_eq!(
-                (response.status().as_u16(), response.headers()[LOCATION].to_str().unwrap()),
-                (307, expected),
+                (response.status().as_u16(), response.headers()[LOCATION].as_bytes()),
+                (307, expected.as_bytes()),
                 "{path}"
             );
             let page = to_bytes(response.into_body(), 1_000).await.unwrap();

@@ -109,7 +109,7 @@ impl Connection {
             .await
             .map_err(io::Error::other)?;
         let host = url.host_port().map_or("localhost", |_| url.authority());
-        let host = HeaderValue::from_str(host).map_err(io::Error::other)?;
+        let host = HeaderValue::from_bytes(host.as_bytes()).map_err(io::Error::other)?;
         // A connection error surfaces in the request in flight.
         Ok((Self { sender, host, forwarder, task: None, is_unconfirmed: url.scheme().is_secure() }, async move {
             tokio::select! {

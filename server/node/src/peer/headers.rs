@@ -92,7 +92,7 @@ fn parse_version(text: &str) -> Option<(u64, u64)> {
 
 /// A header's value, if it is present and valid text.
 pub(super) fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
-    headers.get(name)?.to_str().ok()
+    str::from_utf8(headers.get(name)?.as_bytes()).ok()
 }
 
 /// Parses a hexadecimal member ID.
@@ -142,7 +142,7 @@ mod tests {
     fn headers(version: &str, min_version: &str, cluster: &str) -> HeaderMap {
         let pairs = [(SERVER_VERSION, version), (CLUSTER_VERSION_MIN, min_version), (CLUSTER, cluster)];
         let present = pairs.into_iter().filter(|(_, text)| *text != "absent");
-        present.map(|(name, text)| (name, HeaderValue::from_str(text).unwrap())).collect()
+        present.map(|(name, text)| (name, HeaderValue::from_bytes(text.as_bytes()).unwrap())).collect()
     }
 
     #[test]

@@ -134,8 +134,8 @@ impl Network {
         dialer: Dialer,
         counts: Arc<PeerCounters>,
     ) -> Self {
-        let peer_urls =
-            HeaderValue::from_str(&peer_urls.join(",")).expect("URLs that were accepted have no control characters");
+        let peer_urls = HeaderValue::from_bytes(peer_urls.join(",").as_bytes())
+            .expect("URLs that were accepted have no control characters");
         let bodies = BodyBudget::new(inbox.memory().clone());
         let has_peer_list = watch::Sender::new(false);
         let shared = Shared {

@@ -215,8 +215,8 @@ async fn respond_if_confirmed<B: Backend, F: Future<Output = Result<Body, FetchE
         let own_urls = membership.get(member.identity().member).map(|own| own.peer_urls.join(",")).unwrap_or_default();
         let confirmation = || {
             Request::get(format!("{CONFIRM_PATH}{token}"))
-                .header(RECEIVED, format!("{} {}", head.method, head.uri))
-                .header(RECEIVER, &own_urls)
+                .header(RECEIVED, format!("{} {}", head.method, head.uri).into_bytes())
+                .header(RECEIVER, own_urls.as_bytes())
         };
         if !is_confirmed(dialer, &repair_source::requester_urls(member, request.requester)?, confirmation).await {
             let id = request.requester.member;
