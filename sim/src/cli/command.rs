@@ -24,7 +24,6 @@ const DETERMINISM_CHECK_INTERVAL: u64 = 20;
 const EXPLAINED_FAILURES_MAX: usize = 2;
 
 /// Runs the command.
-#[must_use]
 pub fn main() -> ExitCode {
     let raw_args: Vec<String> = std::env::args().skip(1).collect();
     if is_help_requested(&raw_args) {
