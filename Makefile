@@ -84,7 +84,7 @@ KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2
   backup-drill lease-drill lock-drill sick-drill overload-drill preflight-drill recipes-drill bench-overload bench-sick proxy-drill alert-test alert-drill deploy-test install-test bench bench-kubernetes bench-smoke bench-startup same-answers second-opinion-mutants \
   second-opinion kills full-disks model-larger start-times explore programs bench-raft bench-sick
 .PHONY: release release-test release-check deny portable-test test-quick check-extras mutants-scripted memory-limit-test
-.PHONY: docs campaign campaign-test mutants-sample soak soak-mutants twin sim-twin command-reference
+.PHONY: docs pictures campaign campaign-test mutants-sample soak soak-mutants twin sim-twin command-reference
 
 help:
 	@awk -F ':.*## ' '/^##@ / { printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } /^[a-z-]+:.*## / { printf "  %-18s %s\n", $$1, $$2 }' Makefile
@@ -148,7 +148,7 @@ portable-test: ## Test real members on the fallbacks for systems other than Linu
 	cargo test --workspace --exclude detcd-sim --features detcd-io/portable --test process -- kills lease watch maintenance compaction import snapshot leadership --skip disks::full --skip installed_snapshot
 
 release-check: ## Lint the release scripts and the GitHub workflow (needs mypy, shellcheck and actionlint)
-	mypy --strict --cache-dir target/mypy sim/campaign.py docs/site/build.py bench/*.py deploy/release tests/deploy/command_reference.py tests/deploy/test_release.py tests/deploy/test_kubeadm.py tests/deploy/test_chart*.py tests/deploy/node/*.py
+	mypy --strict --cache-dir target/mypy sim/campaign.py docs/site bench/*.py deploy/release tests/deploy/command_reference.py tests/deploy/test_release.py tests/deploy/test_kubeadm.py tests/deploy/test_chart*.py tests/deploy/node/*.py
 	mypy --strict --ignore-missing-imports --cache-dir target/mypy tests/clients/python/twin_driver.py
 	shellcheck tests/clients/install.sh deploy/*.sh deploy/release/*.sh deploy/release/debian/p* tests/deny.sh tests/rustc.sh sim/tests/mutants-sample.sh tests/deploy/node/*.sh
 	actionlint
@@ -156,6 +156,9 @@ release-check: ## Lint the release scripts and the GitHub workflow (needs mypy, 
 docs: ## Build the manual as a site in target/docs, and check its links (needs mdBook and npm)
 	RUSTFLAGS="--cfg madsim --cfg mutants" cargo build --profile sim --target-dir target/sim -p detcd-sim --bin detcd-sim
 	$(SIM_ALLOCATOR) python3 docs/site/build.py target/sim/sim/detcd-sim "$(COMMIT)"
+
+pictures: build ## Take the manual's pictures of the status page and of endpoint status (needs Chromium)
+	python3 docs/site/pictures.py $(RELEASE)
 
 fix: ## Format, and apply the fixes that clippy suggests
 	cargo fmt --all
