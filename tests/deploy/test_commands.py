@@ -103,6 +103,10 @@ class Procedures(unittest.TestCase):
         self.assertEqual(result.returncode, 0, result.stderr[-6000:])
         return result.stdout
 
+    def test_readme(self):
+        output = self.shell(*section("../README.md", "detcd"))
+        self.assertRegex(output, r"OK\nstored all changes up to revision 2 .*\nverified revision 2 .*hash a6932dbdbe5ed421")
+
     def test_getting_started(self):
         output = self.shell(*section("getting-started.md", "Start a member"), *section("getting-started.md", "Use the JSON"))
         self.assertRegex(output, r'(?s)greeting\nhello\n.*hello\n.*"created":true')
