@@ -19,11 +19,15 @@ pub(crate) enum CallError {
 }
 
 /// Pairs of a substring of an error message and the hint to show for it.
-const HINTS: [(&str, &str); 17] = [
+const HINTS: [(&str, &str); 18] = [
     ("user name is empty", "authentication is enabled: pass --user NAME, or set ETCDCTL_USER"),
     ("permission denied", "check the user's permissions: detcdctl user get NAME --detail"),
     ("authentication failed", "check --user and --password; a user name that contains a colon requires --password"),
     ("invalid auth token", "the token has expired, or was issued by another cluster"),
+    (
+        "too many requests",
+        "the request had no effect, so retry later; the member's metric etcd_server_requests_refused_total names the cause, and detcdctl quota list shows rate limits",
+    ),
     ("root user does not exist", "create it first: detcdctl user add root"),
     (
         "database space exceeded",

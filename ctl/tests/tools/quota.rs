@@ -23,6 +23,7 @@ fn exceeded_quota_returns_matching_error_only_for_its_prefix() {
     {
         member.assert_fails(command, 1, "etcdserver: too many requests");
     }
+    member.assert_fails("detcdctl get a/2", 1, "Hint: the request had no effect");
     member.run("detcdctl del a/2; detcdctl quota remove a/; detcdctl put a/4 x");
     member.assert_fails("detcdctl quota remove a/", 1, "has no quota");
     member.assert_fails(r#"detcdctl put /_detcd/quota/a/ '{"key":1}'"#, 1, "unknown field `key`");
