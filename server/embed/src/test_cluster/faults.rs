@@ -61,7 +61,7 @@ impl TestCluster {
                     }
                     self.ambiguous_writes.store(count, Relaxed);
                 }
-                Fault::StallWatchers => self.set_stalled(true).await,
+                Fault::StallWatchers => self.stall_watchers().await,
                 Fault::Compact => self.compact_past_watchers().await?,
                 Fault::ExpireLease(id) => self.on_leader(|leader| requests::revoke_lease(leader, id)).await?,
                 Fault::ExpireAllLeases => self.on_leader(requests::revoke_all_leases).await?,
@@ -103,7 +103,9 @@ impl TestCluster {
         with_timeout(async {
             self.restart_stopped().await?;
             self.on_leader(requests::disarm_alarms).await?;
-            self.set_stalled(false).await;
+            for member in self.running_contexts() {
+                resume_watchers(&member).await;
+            }
             Ok(())
         })
         .await
@@ -156,9 +158,9 @@ impl TestCluster {
         }
     }
 
-    async fn set_stalled(&self, is_stalled: bool) {
+    async fn stall_watchers(&self) {
         for member in self.running_contexts() {
-            member.fanout().set_stalled(is_stalled).await;
+            member.fanout().set_stalled(true).await;
         }
     }
 
@@ -168,11 +170,11 @@ impl TestCluster {
                 ErrorKind::Rejected.with("this fault needs a write, which an alarm prevents; heal the cluster first")
             );
         }
-        self.set_stalled(true).await;
+        self.stall_watchers().await;
         let result = self.on_leader(requests::advance_and_compact).await;
         // A partitioned member stays stalled until it has applied the compaction.
         for (_, member) in self.available_contexts() {
-            member.fanout().set_stalled(false).await;
+            resume_watchers(&member).await;
         }
         result
     }
@@ -187,4 +189,11 @@ impl TestCluster {
         }
         self.heal().await
     }
+}
+
+/// Ends a stall of the member's watchers. A member may hold a compaction back so that watchers can still read past it,
+/// but an injected compaction must cancel them.
+async fn resume_watchers(member: &super::Context) {
+    member.store().release_compaction(member.store().compacted());
+    member.fanout().set_stalled(false).await;
 }

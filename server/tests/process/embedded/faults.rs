@@ -1,5 +1,7 @@
 //! Checks what a client sees of each injected fault.
 
+use std::time::Duration;
+
 use detcd_embed::{ErrorKind, Fault, Server, Target, TestCluster};
 use detcd_proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
@@ -21,6 +23,11 @@ async fn watch_on(channel: Channel) -> Streaming<pb::WatchResponse> {
     let mut stream = WatchClient::new(channel).watch(tokio_stream::once(request)).await.unwrap().into_inner();
     assert!(stream.message().await.unwrap().unwrap().created);
     stream
+}
+
+async fn next_response(stream: &mut Streaming<pb::WatchResponse>) -> pb::WatchResponse {
+    let response = tokio::time::timeout(Duration::from_mins(1), stream.message()).await;
+    response.expect("the watch gets a response").unwrap().unwrap()
 }
 
 async fn put_with_lease(server: &Server, id: i64) {
@@ -56,9 +63,19 @@ async fn stalled_events_are_sent_by_heal_and_dropped_by_compaction() {
     let up_to_date = watch(cluster.member(0)).await;
     cluster.inject(Fault::Compact).await.unwrap();
     for mut stream in [stream, up_to_date] {
-        let response = stream.message().await.unwrap().unwrap();
+        let response = next_response(&mut stream).await;
         assert_eq!((response.events.len(), response.canceled, response.compact_revision), (0, true, missed + 2));
     }
+}
+
+/// The leader would hold this compaction back for the watches of its silent follower.
+#[tokio::test]
+async fn compaction_cancels_watchers_while_another_member_is_partitioned() {
+    let mut cluster = TestCluster::start(3).await.unwrap();
+    cluster.inject(Fault::Partition(Target::Follower)).await.unwrap();
+    let mut stream = watch(cluster.member(cluster.leader().await.unwrap())).await;
+    cluster.inject(Fault::Compact).await.unwrap();
+    assert!(next_response(&mut stream).await.canceled);
 }
 
 #[tokio::test]
@@ -83,7 +100,7 @@ async fn partitioned_leader_is_stale_until_healed() {
     cluster.inject(Fault::Kill(Target::Leader)).await.unwrap();
     assert!(cluster.leader().await.unwrap_err().to_string().contains("no quorum"));
     cluster.heal().await.unwrap();
-    assert!(stream.message().await.unwrap().unwrap().canceled);
+    assert!(next_response(&mut stream).await.canceled);
     for index in 0..3 {
         assert_eq!(keys(cluster.member(index)).await, ["a"]);
     }
