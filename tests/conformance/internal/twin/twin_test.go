@@ -121,6 +121,21 @@ func TestDrainThatOnlyEtcdHoldsBackIsNoHarmToTheClientsOfThatMember(t *testing.T
 	}
 }
 
+func TestDrainThatOnlyEtcdHoldsBackMayEndTheStreamsOfThatMember(t *testing.T) {
+	situation := Situation{Clients: []Client{writer}}
+	count := func(cause string, evictedOnEtcd []int) int {
+		pair := pairWith(situation, -1, "")
+		pair.Subject.Experiences[0] = Experience{Streams: 10, EndedStreams: 10, FirstError: cause}
+		pair.Twin.Experiences[0] = Experience{Streams: 10}
+		pair.Subject.Evicted, pair.Twin.Evicted = []int{0}, evictedOnEtcd
+		return len(differences(situation, pair))
+	}
+	const stopped = "rpc error: code = Unavailable desc = etcdserver: server stopped"
+	if counts := []int{count(stopped, nil), count(stopped, []int{0}), count("no leader", nil)}; !slices.Equal(counts, []int{0, 1, 1}) {
+		t.Errorf("findings: %v", counts)
+	}
+}
+
 func TestShrinkingKeepsOnlyWhatTheHarmNeeds(t *testing.T) {
 	victim, cause := Client{Library: GRPC}, Spell{Fault: Paused}
 	situation := Situation{
