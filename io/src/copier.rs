@@ -28,7 +28,6 @@ use crate::disk::{Disk, File};
 use crate::fault::Fault;
 use crate::limits;
 use crate::member_state::MemberState;
-use crate::mutants::mutated;
 use crate::pacing::Pace;
 use crate::store::backend::{Backend, Frozen};
 use crate::store::export::Export;
@@ -288,6 +287,10 @@ impl<B: Backend, D: Disk> Copier<B, D> {
                     Some(CopyRequest::Read { id, bytes, responder }) => {
                         // The reader cancelled the read and dropped the copy, so it expects no response.
                         let Some(stream) = self.copies.open.get_mut(&id) else { continue };
+                        #[cfg(mutants)]
+                        if crate::mutants::mutated!(CopyOfAMovingStore) && let Ok(frozen) = self.store.freeze() {
+                            stream.replace_view(frozen);
+                        }
                         let result = stream.read(bytes, self.chunk, &self.directory).await;
                         let _ = responder.send(result.map_err(|fault| self.report(fault)));
                     }
@@ -378,11 +381,6 @@ impl<B: Backend, D: Disk> Copier<B, D> {
     fn advance(&mut self) {
         let Some(mut pass) = self.in_progress.take().filter(|pass| !pass.responder.is_closed()) else { return };
         let started = Instant::now();
-        if mutated!(CopyOfAMovingStore)
-            && let Ok(frozen) = self.store.freeze()
-        {
-            pass.frozen = frozen;
-        }
         let result = pass.export.advance(&pass.frozen, pass.pace.scale(self.chunk));
         drop(pass.export.take());
         match result {

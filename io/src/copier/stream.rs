@@ -75,6 +75,14 @@ impl<R: Frozen, F: File> Stream<R, F> {
         Ok(data)
     }
 
+    /// Injected bug: continues with a later view of the store.
+    #[cfg(mutants)]
+    pub(super) fn replace_view(&mut self, later: R) {
+        if let Encoder::Bbolt(export) = &mut self.encoder {
+            export.replace_view(later);
+        }
+    }
+
     /// Returns up to `bytes` more bytes. An empty result means the end.
     pub(super) async fn read(&mut self, bytes: usize, chunk: ChunkLimits, directory: &Path) -> Result<Bytes, Fault> {
         let Some(file) = self.file.as_ref().filter(|_| !self.queued.is_empty()) else {

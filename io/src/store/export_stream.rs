@@ -31,6 +31,12 @@ impl<R: Frozen> ExportStream<R> {
         Self { frozen: Some(frozen), export: Export::default(), expected, buffered, offset: 0 }
     }
 
+    /// Injected bug: continues with a later view of the store.
+    #[cfg(mutants)]
+    pub(crate) fn replace_view(&mut self, later: R) {
+        self.frozen = self.frozen.take().map(|_| later);
+    }
+
     /// Whether it still holds its read transaction.
     #[must_use]
     pub const fn is_reading(&self) -> bool {
