@@ -53,6 +53,10 @@ IS_MIXED = $(filter-out 0,$(MIXED))
 BENCH_REPORT = $(or $(OUT),target/bench.md)
 PUBLISH = python3 -B bench/publish.py --programs $(RELEASE) --commit "$(COMMIT)$(if $(IS_GUIDED), guided)" --rounds $(ROUNDS) $(if $(ETCD),--etcd $(ETCD)) $(if $(DATASET),--dataset $(DATASET))
 
+# The Go of etcd 3.7.5's release, which any later Go downloads. A newer one builds an etcd that accepts other
+# certificates and words its JSON errors differently, so the tests would compare detcd with a program that nobody ships.
+export GOTOOLCHAIN = go1.26.12
+
 # Huge pages for rustc's allocator, jemalloc. detcd does not read this variable.
 ifeq ($(shell uname -s),Linux)
 export MALLOC_CONF ?= thp:always,metadata_thp:always

@@ -1,7 +1,7 @@
-// This module also builds etcd, so the libraries that it shares with etcd stay at the versions of etcd's release.
+// This module also builds etcd, so Go and the shared libraries stay at the versions of etcd's release.
 module detcd.io/conformance
 
-go 1.27.0
+go 1.26.0
 
 tool (
 	go.etcd.io/etcd/etcdctl/v3

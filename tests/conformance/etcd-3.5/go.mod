@@ -1,7 +1,7 @@
 // The oldest etcd whose data the preflight drill checks. A module can pin only one version of another.
 module detcd.io/etcd-3.5
 
-go 1.27.0
+go 1.26.0
 
 tool go.etcd.io/etcd/server/v3
 

@@ -1,7 +1,7 @@
 // The etcd that the upgrade drill begins with. It lies apart because a module has only one version of another.
 module detcd.io/etcd-3.6
 
-go 1.27.0
+go 1.26.0
 
 tool go.etcd.io/etcd/server/v3
 

@@ -1,7 +1,7 @@
 // etcd's own tests, for `make upstream-tests`. A separate module keeps their dependencies out of CI.
 module detcd.io/upstream
 
-go 1.27.0
+go 1.26.0
 
 require (
 	go.etcd.io/etcd/api/v3 v3.7.5

@@ -68,7 +68,7 @@ func ecEncodings(curve elliptic.Curve, name []byte) (crypto.Signer, map[string][
 }
 
 func rsaEncodings(primeBits ...int) (crypto.Signer, map[string][]byte) {
-	key, totient := &rsa.PrivateKey{N: big.NewInt(1), E: 65537}, big.NewInt(1)
+	key, totient := &rsa.PrivateKey{PublicKey: rsa.PublicKey{N: big.NewInt(1), E: 65537}}, big.NewInt(1)
 	for _, bits := range primeBits {
 		prime := must(rand.Prime(rand.Reader, bits))
 		key.Primes = append(key.Primes, prime)

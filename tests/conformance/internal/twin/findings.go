@@ -141,7 +141,7 @@ func dropOtherClients(f *Finding) bool {
 
 func dropSettings(f *Finding) bool {
 	before := f.Situation.Cluster
-	f.Situation.Cluster = Cluster{Members: before.Members, MemoryMiB: before.MemoryMiB}
+	f.Situation.Cluster = Cluster{Members: before.Members, Limits: Limits{MemoryMiB: before.MemoryMiB}}
 	return f.Situation.Cluster != before
 }
 

@@ -29,7 +29,7 @@ var (
 )
 
 func limited(members, memoryMiB int) Cluster {
-	return Cluster{Members: members, MemoryMiB: memoryMiB}
+	return Cluster{Members: members, Limits: Limits{MemoryMiB: memoryMiB}}
 }
 
 // job is a situation in which one Go client does finite work on a cluster without faults.
