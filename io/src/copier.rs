@@ -28,6 +28,8 @@ use crate::disk::{Disk, File};
 use crate::fault::Fault;
 use crate::limits;
 use crate::member_state::MemberState;
+#[cfg(mutants)]
+use crate::mutants::mutated;
 use crate::pacing::Pace;
 use crate::store::backend::{Backend, Frozen};
 use crate::store::export::Export;
@@ -288,7 +290,7 @@ impl<B: Backend, D: Disk> Copier<B, D> {
                         // The reader cancelled the read and dropped the copy, so it expects no response.
                         let Some(stream) = self.copies.open.get_mut(&id) else { continue };
                         #[cfg(mutants)]
-                        if crate::mutants::mutated!(CopyOfAMovingStore) && let Ok(frozen) = self.store.freeze() {
+                        if mutated!(CopyOfAMovingStore) && let Ok(frozen) = self.store.freeze() {
                             stream.replace_view(frozen);
                         }
                         let result = stream.read(bytes, self.chunk, &self.directory).await;
