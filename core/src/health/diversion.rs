@@ -16,17 +16,22 @@
 //! A request is recognized by its host, its message and its deadline. Equal requests without a deadline can pass for
 //! one that has returned. Their client then waits here, as it would on etcd.
 //!
+//! A request that waits here can time out, and its client may retry it after the pin has expired. That attempt may be
+//! the last, so the member serves it too. It only closes the connection, in case the client uses a load balancer.
+//!
 //! Other clients may not retry. A stalled member only closes their connections, in case they use a load balancer.
 //!
 //! # Invariants
 //!
 //! - A request is refused only if its client retries the refusal, and before the request has any effect.
 //! - A request that has returned is served, so a diversion costs it one attempt, and it may wait for two timeouts.
+//! - A request that has waited here during a diversion is not refused when it is retried.
 //! - A member that still applies entries ends no watch.
 //! - Every table is bounded. If one is full, the member serves.
 
 use alloc::collections::BTreeMap;
 use core::net::{IpAddr, SocketAddr};
+use core::ops::RangeInclusive;
 use core::time::Duration;
 
 use super::Service;
@@ -92,6 +97,15 @@ struct CallKey {
     deadline: Option<Duration>,
 }
 
+impl CallKey {
+    /// The keys that other attempts of the same request can have.
+    fn attempts(self) -> RangeInclusive<Self> {
+        let earliest = Self { deadline: self.deadline.map(|at| at.saturating_sub(DEADLINE_JITTER)), ..self };
+        let latest = Self { deadline: self.deadline.map(|at| at.saturating_add(DEADLINE_JITTER)), ..self };
+        earliest..=latest
+    }
+}
+
 impl Call {
     fn key(self, now: Duration) -> CallKey {
         let deadline = self.timeout.map(|timeout| now.saturating_add(timeout));
@@ -155,6 +169,8 @@ pub struct Diversion {
     had_leader_at: Option<Duration>,
     pub moving_watches: MovingWatches,
     refused: BTreeMap<CallKey, Refusal>,
+    /// The requests that were served and may time out, with the time until which their next attempt is expected.
+    retried_until: BTreeMap<CallKey, Duration>,
     /// By connection, because watches look alike.
     refused_watches: BTreeMap<SocketAddr, Refusal>,
     pinned_until: BTreeMap<SocketAddr, Duration>,
@@ -181,9 +197,16 @@ impl Diversion {
         self.expects_logins |= is_active;
         self.refused.retain(|_, refusal| now < refusal.forgotten_at);
         self.refused_watches.retain(|_, refusal| now < refusal.forgotten_at);
+        self.retried_until.retain(|_, until| is_active && now < *until);
         self.pinned_until.retain(|_, until| now < *until);
         self.paused_until.retain(|_, until| is_active && now < *until);
-        let sizes = [self.refused.len(), self.refused_watches.len(), self.pinned_until.len(), self.paused_until.len()];
+        let sizes = [
+            self.refused.len(),
+            self.retried_until.len(),
+            self.refused_watches.len(),
+            self.pinned_until.len(),
+            self.paused_until.len(),
+        ];
         assert!(sizes.iter().all(|size| *size <= TRACKED_MAX));
     }
 
@@ -204,19 +227,32 @@ impl Diversion {
             Retries::Unknown if self.is_long_outage(now) => Verdict::ServeAndClose,
             Retries::Unknown | Retries::Nowhere => Verdict::Serve,
             Retries::Probe => Verdict::Refuse,
-            Retries::Refusals if self.has_returned(now, call) => {
-                self.on_returned(now, call);
-                Verdict::ServeReturned
-            }
-            Retries::Refusals if self.may_divert(call) => Verdict::Divert,
-            Retries::Refusals => Verdict::Serve,
+            Retries::Refusals => self.admit_retrying(now, call),
         }
+    }
+
+    fn admit_retrying(&mut self, now: Duration, call: Call) -> Verdict {
+        if self.has_returned(now, call) {
+            if !self.is_pinned(call.client) {
+                self.pinned_until.insert(call.client, now + PINNED_FOR);
+            }
+            self.expect_retry(now, call, Visit::Returned);
+            return Verdict::ServeReturned;
+        }
+        let verdict = match self.may_divert(call) {
+            true if self.has_waited_here(now, call) => Verdict::ServeAndClose,
+            true => return Verdict::Divert,
+            false => Verdict::Serve,
+        };
+        self.expect_retry(now, call, Visit::First);
+        verdict
     }
 
     /// Completes [`Verdict::Divert`]. Returns whether to close the connection and refuse the request.
     pub fn divert(&mut self, now: Duration, call: Call) -> bool {
         assert_eq!(call.retries, Retries::Refusals, "only a client that retries may be diverted");
         if !self.may_divert(call) {
+            self.expect_retry(now, call, Visit::First);
             return false;
         }
         self.remember(now, call);
@@ -242,20 +278,21 @@ impl Diversion {
         if mutated!(SingleEndpointRefused) {
             return false;
         }
-        let key = call.key(now);
-        let earliest = CallKey { deadline: key.deadline.map(|at| at.saturating_sub(DEADLINE_JITTER)), ..key };
-        let latest = CallKey { deadline: key.deadline.map(|at| at.saturating_add(DEADLINE_JITTER)), ..key };
-        self.refused.range(earliest..=latest).any(|(_, refusal)| refusal.first_at + RETURN_AGE_MIN <= now)
+        self.refused.range(call.key(now).attempts()).any(|(_, refusal)| refusal.first_at + RETURN_AGE_MIN <= now)
     }
 
-    fn on_returned(&mut self, now: Duration, call: Call) {
-        if !self.is_pinned(call.client) {
-            self.pinned_until.insert(call.client, now + PINNED_FOR);
+    /// Notes a request that is served, unless its own deadline ends before the member's timeout.
+    fn expect_retry(&mut self, now: Duration, call: Call, visit: Visit) {
+        let waits_for = visit.timeout(self.request_timeout);
+        let can_be_retried = call.timeout.is_none_or(|timeout| waits_for < timeout);
+        if can_be_retried && self.retried_until.len() < TRACKED_MAX {
+            self.retried_until.insert(call.key(now), now + waits_for + RETURN_AGE_MAX);
         }
-        // If it times out here, its next attempt must not be diverted either.
-        if call.timeout.is_some() && self.refused.len() < TRACKED_MAX {
-            self.remember(now, call);
-        }
+    }
+
+    /// Whether this may be another attempt of a request that was served. With a full table, any request may be.
+    fn has_waited_here(&self, now: Duration, call: Call) -> bool {
+        self.retried_until.len() == TRACKED_MAX || self.retried_until.range(call.key(now).attempts()).next().is_some()
     }
 
     fn remember(&mut self, now: Duration, call: Call) {

@@ -143,6 +143,13 @@ fn refusal_does_not_shorten_the_time_that_three_attempts_can_wait() {
 }
 
 #[test]
+fn last_attempts_of_a_burst_are_not_refused_after_their_pin_has_expired() {
+    let import = Work::Import { start_millis: 4_487, puts: 200, value_bytes: 100 };
+    let writer = client(Library::Go { attempts: 3 }, Some(0), import);
+    assert_no_harm(&three_members(20_000, &[spell(2_600, 17_400, Fault::Isolated { member: 0 })], &[writer]));
+}
+
+#[test]
 fn keep_alive_stream_stays_if_its_client_could_give_up_while_it_reopens_it() {
     assert_no_harm(&Situation::draw(2_710));
 }

@@ -32,6 +32,21 @@ fn request_that_returns_is_served_and_pins_its_connection_but_an_equal_one_does_
 }
 
 #[test]
+fn request_that_has_timed_out_here_is_not_refused_after_the_pin_has_expired() {
+    for deadline in [None, Some(60_000)] {
+        let (mut diversion, call) = start(Service::Stalled, Retries::Refusals);
+        assert!(is_diverted(&mut diversion, 0, call));
+        assert_eq!(diversion.admit(ms(700), call), Verdict::ServeReturned);
+        let verdicts = [800, 7_800, 14_800].map(|now| {
+            diversion.set_service(ms(now), Service::Stalled);
+            diversion.admit(ms(now), Call { digest: 1, timeout: deadline.map(|at| ms(at - now)), ..call })
+        });
+        assert_eq!(verdicts, [Verdict::Serve, Verdict::Serve, Verdict::ServeAndClose]);
+        assert!(is_diverted(&mut diversion, 14_800, Call { digest: 2, ..call }), "a new request is still diverted");
+    }
+}
+
+#[test]
 fn new_request_that_arrives_just_ahead_of_a_returning_one_is_served() {
     let (mut diversion, call) = start(Service::Stalled, Retries::Refusals);
     assert!(is_diverted(&mut diversion, 0, call));
