@@ -5,7 +5,8 @@
 //!
 //! A leader whose disk is merely slow stays. It commits through its followers, so its clients hardly notice, whereas a
 //! handover interrupts them and can coincide with a second fault. A hung disk is different, because the entries that
-//! wait for it eventually fill the leader's memory, and then the whole cluster stalls.
+//! wait for it eventually fill the leader's memory, and then the whole cluster stalls. A sync therefore counts
+//! as hung only for the time by which it exceeds the one before.
 //!
 //! If each leader in turn has the same trouble, handovers do not help. Each one therefore doubles the time for which
 //! the trouble must last before the next. For a disk, they stop once that time is longer than its syncs take.
@@ -19,6 +20,7 @@ use core::time::Duration;
 
 use super::condition::{HOLD, HUNG_AFTER};
 use super::diagnosis::Diagnosis;
+use super::latency::Latency;
 use super::streak::Streak;
 use crate::ids::MemberId;
 use crate::mutants::mutated;
@@ -102,8 +104,14 @@ impl Handovers {
         (timeouts << self.recent_handovers.min(DOUBLINGS_MAX)) * self.election
     }
 
+    /// How much longer than the previous sync the running one has taken. The allowance is limited, so that one long hang
+    /// does not hide the next.
+    fn hung_for(&self, latency: Latency) -> Duration {
+        latency.running.saturating_sub(latency.sustained.min(HUNG_AFTER * self.election))
+    }
+
     fn check_disk(&mut self, now: Duration, diagnosis: &Diagnosis<'_>) -> Decision {
-        let hung_for = diagnosis.vitals.longest_running();
+        let hung_for = self.hung_for(diagnosis.vitals.wal).max(self.hung_for(diagnosis.vitals.store));
         let hang_min = match self.phase {
             Phase::Transferring { deadline } if now < deadline => return Decision::Stay,
             // A transfer has already doubled the wait, and must still end in time.
@@ -155,10 +163,11 @@ mod tests {
         TimeOut,
     }
 
-    /// Runs a leader whose syncs take `sync_seconds` each. Returns each decision with its second.
-    fn decisions(sync_seconds: u32, transfers: Transfers, seconds: u32) -> Vec<(u32, Decision)> {
+    /// Runs a leader whose syncs take `sync_seconds` each, and follow one that took `previous`. Returns each decision
+    /// with its second.
+    fn decisions(previous: Duration, sync_seconds: u32, transfers: Transfers, seconds: u32) -> Vec<(u32, Decision)> {
         let mut vitals = Vitals::default();
-        vitals.wal.sustained = sync_seconds * SECOND;
+        vitals.wal.sustained = previous;
         vitals.role.is_voter = true;
         vitals.role.other_voters = vec![MemberId(2), MemberId(3)];
         vitals.role.followers = vec![(MemberId(2), Index(2)), (MemberId(3), Index(1))];
@@ -181,19 +190,31 @@ mod tests {
 
     #[test]
     fn slow_leader_stays() {
-        assert_eq!(decisions(1, Transfers::Succeed, 100), []);
+        for sync_seconds in [1, 4] {
+            assert_eq!(decisions(sync_seconds * SECOND, sync_seconds, Transfers::Succeed, 100), []);
+        }
+    }
+
+    #[test]
+    fn earlier_hang_delays_the_next_handover_by_at_most_three_election_timeouts() {
+        assert_eq!(
+            decisions(100 * SECOND, 100, Transfers::Succeed, 7),
+            [(5, Decision::CheckpointLeases), (6, TRANSFER)]
+        );
     }
 
     #[test]
     fn hung_leader_checkpoints_before_it_transfers_and_steps_down_if_the_transfer_fails() {
         let step_down = Decision::HandOver(Handover::StepDown);
         let expected = [(2, Decision::CheckpointLeases), (3, TRANSFER), (4, step_down)];
-        assert_eq!(decisions(100, Transfers::TimeOut, 6), expected);
+        assert_eq!(decisions(Duration::ZERO, 100, Transfers::TimeOut, 6), expected);
     }
 
     #[test]
     fn handovers_that_do_not_help_become_rare() {
-        let transfers = decisions(5, Transfers::Succeed, 700).into_iter().filter(|(_, decision)| *decision == TRANSFER);
+        let transfers = decisions(Duration::ZERO, 5, Transfers::Succeed, 700)
+            .into_iter()
+            .filter(|(_, decision)| *decision == TRANSFER);
         assert_eq!(transfers.map(|(second, _)| second).collect::<Vec<_>>(), [3, 343, 683]);
     }
 }

@@ -150,6 +150,11 @@ fn last_attempts_of_a_burst_are_not_refused_after_their_pin_has_expired() {
 }
 
 #[test]
+fn leader_stays_while_its_syncs_lengthen_on_disks_without_spare_bandwidth() {
+    assert_no_harm(&Situation::draw(31_520));
+}
+
+#[test]
 fn keep_alive_stream_stays_if_its_client_could_give_up_while_it_reopens_it() {
     assert_no_harm(&Situation::draw(2_710));
 }
