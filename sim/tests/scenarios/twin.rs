@@ -28,6 +28,13 @@ fn drawn_situations_show_no_harm() {
         *summary.entry("clients that did better with the policies, in one run".to_owned()).or_default() +=
             comparison.better_off;
         for finding in comparison.findings {
+            if finding.is_deliberate_trade() {
+                println!("seed {seed}: EXCEPTION: {finding}");
+                *summary
+                    .entry("findings of the exception moved-watch-meets-a-paused-member".to_owned())
+                    .or_default() += 1;
+                continue;
+            }
             println!("seed {seed}: FINDING: {}", finding.shrink(policies).unwrap());
             failed_seeds.push(seed);
         }
@@ -152,6 +159,16 @@ fn last_attempts_of_a_burst_are_not_refused_after_their_pin_has_expired() {
 #[test]
 fn leader_stays_while_its_syncs_lengthen_on_disks_without_spare_bandwidth() {
     assert_no_harm(&Situation::draw(31_520));
+}
+
+#[test]
+fn moved_watch_is_excused_only_for_as_long_as_its_new_member_is_paused() {
+    let findings = compare(&Situation::draw(33_564), Policies::ALL_ENABLED).unwrap().findings;
+    let [finding] = &findings[..] else { panic!("{findings:?}") };
+    assert!(finding.is_deliberate_trade(), "{finding}");
+    let mut after_a_short_pause = finding.clone();
+    after_a_short_pause.situation.spells.iter_mut().for_each(|spell| spell.length_millis = 5_000);
+    assert!(!after_a_short_pause.is_deliberate_trade());
 }
 
 #[test]

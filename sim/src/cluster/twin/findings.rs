@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Display, Formatter};
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use detcd_core::policy::{Policies, Policy};
 
 use super::experience::{Experience, Harm};
 use super::run::run;
-use super::situation::{Client, Situation};
+use super::situation::{Client, Fault, Library, Situation, Spell, Work};
 use crate::check::Violation;
 use crate::record::TraceOutput;
 
@@ -19,6 +20,8 @@ const RERUNS: RangeInclusive<u64> = 1..=5;
 const MISSES_MAX: usize = 1;
 /// The twin's scheduling seeds are this far from the subject's, so that a control run can differ from its twin.
 const TWIN_SCHEDULE_OFFSET: u64 = 100;
+/// How long a watch gets no events before it has left a stalled member.
+const MOVE_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// A confirmed way in which one client is worse off.
 #[derive(Clone, Debug)]
@@ -177,6 +180,24 @@ impl Finding {
     #[must_use]
     pub fn client(&self) -> Option<&Client> {
         self.situation.clients.get(self.position)
+    }
+
+    /// Whether this is the deliberate trade `moved-watch-meets-a-paused-member`: a watch has left a sick member, and
+    /// has then waited at another one for no longer than that one was paused. A sick member cannot know which of its
+    /// peers will fail next, so only keeping every watch could avoid this.
+    #[must_use]
+    pub fn is_deliberate_trade(&self) -> bool {
+        let can_move = |client: &Client| {
+            client.work == Work::BusyWatch && client.library != Library::Plain && client.only_endpoint.is_none()
+        };
+        let is_explained_by = |pause: &Spell| {
+            let waited_max = Duration::from_millis(pause.length_millis) + MOVE_TIME_MAX;
+            matches!(pause.fault, Fault::Paused { .. }) && self.with_policies.longest_pause <= Some(waited_max)
+        };
+        self.harm == Harm::LongerPause
+            && self.causes == [Policy::ClientDiversion]
+            && self.client().is_some_and(can_move)
+            && self.situation.spells.iter().any(is_explained_by)
     }
 
     /// Removes the clients, faults and compactions that the harm does not need.

@@ -1,6 +1,9 @@
 package twin
 
-import "slices"
+import (
+	"slices"
+	"strings"
+)
 
 // An exception is a deliberate trade, in which a client can do worse than on etcd. Its findings are printed, but do not
 // fail a run. docs/reference/compatibility.md gives the reason for each.
@@ -10,9 +13,12 @@ type exception struct {
 	matches func(Finding) bool
 }
 
-const stopsAtOnce = "stopping-member-does-not-linger"
+const (
+	stopsAtOnce = "stopping-member-does-not-linger"
+	allowsDrain = "slow-cluster-allows-a-drain"
+)
 
-var exceptions = []exception{{stopsAtOnce, Finding.followsFromAStop}}
+var exceptions = []exception{{stopsAtOnce, Finding.followsFromAStop}, {allowsDrain, Finding.followsFromADrain}}
 
 // classify returns the name of the exception that covers a finding, if there is one. Lost data is never excused.
 func classify(f Finding) string {
@@ -45,4 +51,11 @@ func (f Finding) followsFromAStop() bool {
 		})
 		return hasNoOtherEndpoint && holdsStream(client) || losesQuorum && slices.ContainsFunc(situation.Clients, holdsStream)
 	})
+}
+
+// followsFromADrain reports whether a drain has stopped the member that had the client's streams, while etcd's /readyz
+// still held that drain back. A member that stops ends its streams on either server.
+func (f Finding) followsFromADrain() bool {
+	isStopped := strings.HasSuffix(f.Subject().FirstError, "etcdserver: server stopped")
+	return f.Harm == EndedStream && isStopped && len(f.Pair.Subject.Evicted) > 0 && len(f.Pair.Twin.Evicted) == 0
 }

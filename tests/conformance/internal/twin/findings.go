@@ -3,7 +3,6 @@ package twin
 import (
 	"fmt"
 	"slices"
-	"strings"
 )
 
 const (
@@ -54,7 +53,7 @@ func (p Pair) isConclusive(situation Situation) bool {
 
 // shows reports whether the finding's harm is in this pair too.
 func (f Finding) shows(pair Pair) bool {
-	return pair.isConclusive(f.Situation) && !f.hasLostItsOnlyMemberAlone(pair) && !f.wasEndedByADrainAlone(pair) &&
+	return pair.isConclusive(f.Situation) && !f.hasLostItsOnlyMemberAlone(pair) &&
 		f.Harm.isSuffered(pair.Subject.Experiences[f.Position], pair.Twin.Experiences[f.Position])
 }
 
@@ -64,13 +63,6 @@ func (f Finding) hasLostItsOnlyMemberAlone(pair Pair) bool {
 	client := f.Client()
 	return !f.isOfCluster() && client.Route == OneMember &&
 		slices.Contains(pair.Subject.Evicted, client.Member) && !slices.Contains(pair.Twin.Evicted, client.Member)
-}
-
-// wasEndedByADrainAlone reports whether the client's streams ended because a drain has stopped their member, but is still
-// waiting on etcd. A member that stops ends its streams on either server.
-func (f Finding) wasEndedByADrainAlone(pair Pair) bool {
-	isStopped := strings.HasSuffix(pair.Subject.Experiences[f.Position].FirstError, "etcdserver: server stopped")
-	return f.Harm == EndedStream && isStopped && len(pair.Subject.Evicted) > 0 && len(pair.Twin.Evicted) == 0
 }
 
 // differences returns the gravest harm of each client, because one harm often brings others with it.

@@ -154,6 +154,11 @@ var pins = append([]pin{
 		Spells:  []Spell{{Start: 600 * ms, Length: 11 * second, Fault: Stopped}, {Start: 2500 * ms, Length: 3700 * ms, Fault: Isolated, Member: 2}},
 		Clients: []Client{{Library: Go, Route: OneMember, Work: Work{Kind: LockWait, Count: 1}}},
 	}},
+	{"stop/drain-while-all-disks-are-slow", allowsDrain, Situation{
+		Cluster: three, Load: 12 * second,
+		Spells:  []Spell{{Length: 12 * second, Fault: SlowDisks, Fsync: 1800 * ms}, {Start: 2700 * ms, Length: 1600 * ms, Fault: Drained}},
+		Clients: []Client{{Library: GRPC, Route: Balancer, Work: Work{Kind: QuietWatch, Count: 3}}},
+	}},
 
 	{"load/many-lists", "", job(limited(1, 4096), Work{Kind: Lists, Count: 1_000, Workers: 1_000, Bytes: 1_000_000})},
 	{"load/lists-in-512-mib", "", job(limited(1, 512), Work{Kind: Lists, Count: 100, Workers: 100, Bytes: 500_000})},

@@ -121,18 +121,17 @@ func TestDrainThatOnlyEtcdHoldsBackIsNoHarmToTheClientsOfThatMember(t *testing.T
 	}
 }
 
-func TestDrainThatOnlyEtcdHoldsBackMayEndTheStreamsOfThatMember(t *testing.T) {
+func TestStreamIsExcusedOnlyIfADrainStoppedItsMemberOnDetcdAlone(t *testing.T) {
 	situation := Situation{Clients: []Client{writer}}
-	count := func(cause string, evictedOnEtcd []int) int {
-		pair := pairWith(situation, -1, "")
-		pair.Subject.Experiences[0] = Experience{Streams: 10, EndedStreams: 10, FirstError: cause}
-		pair.Twin.Experiences[0] = Experience{Streams: 10}
+	classOf := func(cause string, evictedOnEtcd []int) string {
+		pair := pairWith(situation, 0, cause)
 		pair.Subject.Evicted, pair.Twin.Evicted = []int{0}, evictedOnEtcd
-		return len(differences(situation, pair))
+		return classify(Finding{situation, 0, EndedStream, pair})
 	}
 	const stopped = "rpc error: code = Unavailable desc = etcdserver: server stopped"
-	if counts := []int{count(stopped, nil), count(stopped, []int{0}), count("no leader", nil)}; !slices.Equal(counts, []int{0, 1, 1}) {
-		t.Errorf("findings: %v", counts)
+	classes := []string{classOf(stopped, nil), classOf(stopped, []int{0}), classOf("no leader", nil)}
+	if !slices.Equal(classes, []string{allowsDrain, "", ""}) {
+		t.Errorf("exceptions: %q", classes)
 	}
 }
 
