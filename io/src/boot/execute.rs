@@ -294,7 +294,10 @@ async fn prepare_files<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>
         wal_options.dir.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
     disk.create_dir_all(wal_parent).await.map_err(Fault::disk("create", wal_parent))?;
     sync_ancestors(disk, &boot_config.paths.member()).await?;
-    sync_ancestors(disk, wal_parent).await?;
+    // A restart waits for each sync in turn, which takes seconds on a slow disk.
+    if wal_parent != boot_config.paths.member() {
+        sync_ancestors(disk, wal_parent).await?;
+    }
     if !matches!(plan, Plan::Restart(Restart { store: Presence::Present }) | Plan::Import(Import::Reimport)) {
         // It belongs to another store, which its fingerprint shows too. A reimport may still be refused.
         let _ = disk.remove_file(&boot_config.paths.key_index()).await;
@@ -316,8 +319,7 @@ async fn prepare_files<D: Disk, B: Backend, F: Future<Output = Result<B, Fault>>
     if let Plan::Restart(Restart { store: Presence::Absent }) = plan {
         check_wal_is_complete(disk, boot_config, &wal_options).await?;
     }
-    create_dir_durably(disk, &boot_config.paths.snap()).await?;
-    create_dir_durably(disk, &boot_config.paths.store()).await?;
+    create_subdirectories(disk, &boot_config.paths).await?;
     Ok(())
 }
 
@@ -459,11 +461,14 @@ pub(super) fn check_applied(applied: Applied, base: LogPosition, recovered: &Rec
     }
 }
 
-/// Creates a directory and syncs its parent.
-async fn create_dir_durably<D: Disk>(disk: &D, path: &Path) -> Result<(), Fault> {
-    disk.create_dir_all(path).await.map_err(Fault::disk("create", path))?;
-    let parent = path.parent().unwrap_or(path);
-    disk.sync_dir(parent).await.map_err(Fault::disk("sync", parent))
+/// Creates the directories of the snapshots and of the store, and syncs their common parent.
+async fn create_subdirectories<D: Disk>(disk: &D, paths: &MemberPaths) -> Result<(), Fault> {
+    let member = paths.member();
+    for path in [paths.snap(), paths.store()] {
+        assert_eq!(path.parent(), Some(member.as_path()), "one sync must cover both directories");
+        disk.create_dir_all(&path).await.map_err(Fault::disk("create", &path))?;
+    }
+    disk.sync_dir(&member).await.map_err(Fault::disk("sync", &member))
 }
 
 /// The voters and learners at the store's applied index.

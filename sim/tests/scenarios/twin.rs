@@ -264,6 +264,11 @@ fn elections_converge_if_the_quorum_needs_a_slow_voter() {
 }
 
 #[test]
+fn quorum_returns_in_time_if_two_members_restart_on_slow_disks() {
+    assert_no_harm(&Situation::draw(40_661));
+}
+
+#[test]
 fn abandoned_lease_expires_on_time_despite_a_handover() {
     let dead_holder = client(GO, None, Work::AbandonedLease { ttl_seconds: 10 });
     let situation = three_members(10_000, &[spell(3_000, 7_000, slow_disk(0, 7_000))], &[dead_holder]);
