@@ -104,8 +104,8 @@ impl Handovers {
         (timeouts << self.recent_handovers.min(DOUBLINGS_MAX)) * self.election
     }
 
-    /// How much longer than the previous sync the running one has taken. The allowance is limited, so that one long hang
-    /// does not hide the next.
+    /// How much longer than the previous sync the running one has taken. The allowance is limited, so that one long
+    /// hang does not hide the next.
     fn hung_for(&self, latency: Latency) -> Duration {
         latency.running.saturating_sub(latency.sustained.min(HUNG_AFTER * self.election))
     }
