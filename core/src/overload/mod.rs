@@ -24,6 +24,7 @@ use core::net::SocketAddr;
 use core::time::Duration;
 
 pub mod backlog;
+mod burst;
 mod connections;
 mod fair_queue;
 pub mod lists;

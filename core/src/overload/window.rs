@@ -160,6 +160,10 @@ impl Window {
         self.throughput.saturation() == Saturation::None
     }
 
+    pub(super) const fn log_load(&self) -> u64 {
+        self.log.round.load
+    }
+
     pub(super) const fn is_log_idle(&self) -> bool {
         self.log.round.load == 0
     }

@@ -7,7 +7,8 @@
 //! 1. It is proposed, if no write waits and the `window` has capacity or allows a burst.
 //! 2. It *bypasses* the queue, if its connection is light, unless light connections alone saturate the member.
 //! 3. It is rejected, if its connection is heavy, and either memory is low or the wait would be too long.
-//! 4. It waits in the `fair_queue`. At the head, it is proposed, unless too little of its timeout is left.
+//! 4. It waits in the `fair_queue`. At the head, it is proposed, unless too little of its timeout is left. If it
+//!    belongs to a `burst` that has ended, it does not wait for the window.
 //!
 //! A connection is *heavy* once over `LIGHT_REQUESTS_MAX` of its writes wait.
 //!
@@ -22,6 +23,7 @@ use core::net::SocketAddr;
 use core::time::Duration;
 
 use super::backlog::Unread;
+use super::burst::Burst;
 use super::connections::Connections;
 use super::fair_queue::{FairQueue, Flow};
 pub use super::pipeline::Slot;
@@ -59,12 +61,13 @@ pub struct LogLoad(pub u64);
 impl LogLoad {
     /// While committed entries wait to be applied. A small write can take long to apply, and that is load too.
     pub const HEAVY: Self = Self(u64::MAX);
+    const MANY_ENTRIES: Self = Self(u64::MAX - 1);
     /// More entries explain the longest stall, so their bytes need not be counted.
     const ENTRIES_MAX: u64 = 1_024;
 
     #[must_use]
     pub fn of(entries: u64, bytes: impl FnOnce() -> u64) -> Self {
-        if entries <= Self::ENTRIES_MAX { Self(entries * OVERHEAD + bytes()) } else { Self::HEAVY }
+        if entries <= Self::ENTRIES_MAX { Self(entries * OVERHEAD + bytes()) } else { Self::MANY_ENTRIES }
     }
 }
 
@@ -116,6 +119,7 @@ pub struct WriteQueue<T> {
     /// The write that was proposed last.
     newest: Option<RequestId>,
     connections: Connections,
+    burst: Burst,
     /// When a write last joined the queue.
     joined_at: Duration,
     /// When the allowance for passing the queue is whole again.
@@ -131,6 +135,7 @@ impl<T> Default for WriteQueue<T> {
             window: Window::default(),
             newest: None,
             connections: Connections::default(),
+            burst: Burst::default(),
             joined_at: Duration::ZERO,
             bypass_full_at: Duration::ZERO,
             tick_due: None,
@@ -154,6 +159,13 @@ impl<T> WriteQueue<T> {
     pub fn admit(&mut self, write: Write, memory: Memory) -> Option<Verdict> {
         assert!(write.timeout <= TIMEOUT_MAX);
         let now = write.arrived;
+        if self.waiting() == 0 && self.window.state(now) == State::Open {
+            self.burst = Burst::Arriving { began: now };
+        }
+        // The next writes may wait for memory, so a pause would not show that they have ended.
+        if memory == Memory::Low {
+            self.burst = Burst::None;
+        }
         if self.waiting() == 0 && self.may_propose_at_once(write) {
             return Some(self.propose(now, write));
         }
@@ -236,7 +248,7 @@ impl<T> WriteQueue<T> {
         let sheds = (is_shedding || has_waited_too_long) && would_wait_too_long;
         self.connections.on_heavy(now, connection);
         if sheds {
-            self.connections.on_shed(now, connection);
+            self.on_shed(now, connection);
         }
         sheds
     }
@@ -255,7 +267,7 @@ impl<T> WriteQueue<T> {
         let sheds = is_late_upload || unread.is_too_late(timeout, is_shedding);
         if sheds {
             self.connections.on_heavy(now, connection);
-            self.connections.on_shed(now, connection);
+            self.on_shed(now, connection);
         }
         sheds
     }
@@ -323,6 +335,16 @@ impl<T> WriteQueue<T> {
     /// Returns the next verdict. Call it after [`Self::on_applied`] and [`Self::on_tick`].
     pub fn poll(&mut self, now: Duration) -> Option<(T, Verdict)> {
         let (head_id, &(head, _)) = self.queue.peek()?;
+        // If apply is the limit, the window keeps it busy, and a burst of costly writes could occupy it for minutes.
+        if self.window.log_load() != LogLoad::HEAVY.0 {
+            self.burst.check_end(now, self.joined_at, self.waiting());
+        }
+        if self.burst == Burst::Ended {
+            if self.waiting() == 1 {
+                self.burst = Burst::None;
+            }
+            return self.serve(now, head_id);
+        }
         let is_stalled = self.window.state(now) == State::Stalled && self.may_outlast_stall(now, head);
         if !self.window.has_capacity() && !is_stalled {
             let probe_id = self.due_probe(now, head_id.connection)?;
@@ -330,10 +352,15 @@ impl<T> WriteQueue<T> {
         }
         if self.is_too_late(now, head) {
             self.window.on_too_late(now.saturating_sub(head.arrived));
-            self.connections.on_shed(now, head_id.connection);
+            self.on_shed(now, head_id.connection);
             return self.queue.remove(head_id).map(|(_, waiter)| (waiter, Verdict::Reject));
         }
         self.serve(now, head_id)
+    }
+
+    fn on_shed(&mut self, now: Duration, connection: SocketAddr) {
+        self.connections.on_shed(now, connection);
+        self.burst = Burst::None;
     }
 
     /// The connection's newest write, because only a write whose caller still waits reports its completion.

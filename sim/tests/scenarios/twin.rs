@@ -281,6 +281,13 @@ fn burst_that_needs_nearly_all_of_its_deadline_is_not_cut() {
 }
 
 #[test]
+fn bursts_that_have_ended_do_not_wait_for_the_window() {
+    for seed in [20_788, 42_340, 43_556] {
+        assert_no_harm(&Situation::draw(seed));
+    }
+}
+
+#[test]
 fn import_is_not_held_back_on_a_disk_that_has_just_slowed_down() {
     let import = client(GO, None, Work::Import { start_millis: 1_100, puts: 600, value_bytes: 50_000 });
     let slowed = three_members(12_000, &[spell(1_000, 11_000, slow_disks(300))], &[import]);

@@ -230,6 +230,17 @@ fn burst_is_served_for_as_long_as_its_deadline_allows() {
 }
 
 #[test]
+fn series_of_bursts_beyond_the_capacity_is_limited_like_any_overload() {
+    for members in [1, 3] {
+        let arrivals = |now, _| if 3_000 <= now && now % 1_000 < 200 { 15 } else { 0 };
+        let mut model = Model::run(members, 2_000, arrivals, |_, size| Some(1 + size));
+        // The first burst is proposed whole, and delays the light client.
+        model.failed.retain(|write| ms(6_000) < write.arrived);
+        model.check_overload(1_000, ());
+    }
+}
+
+#[test]
 fn writes_pass_while_a_commit_takes_two_slow_syncs() {
     let model = Model::run(1, 12_000, |now, _| rate(now, 50), |now, _| Some(if now < 3_000 { 1 } else { 5_000 }));
     assert_eq!(model.last_slower_than(2 * 5_000 + 5), None);
