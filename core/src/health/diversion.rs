@@ -173,6 +173,8 @@ pub struct Diversion {
     retried_until: BTreeMap<CallKey, Duration>,
     /// By connection, because watches look alike.
     refused_watches: BTreeMap<SocketAddr, Refusal>,
+    /// The current series of watches that have found no memory.
+    watch_shortage: Option<Refusal>,
     pinned_until: BTreeMap<SocketAddr, Duration>,
     paused_until: BTreeMap<IpAddr, Duration>,
     /// Whether the member has sent clients away since its last successful login.
@@ -330,6 +332,19 @@ impl Diversion {
         }
         refusal.forgotten_at = latest.forgotten_at;
         refusal.first_at + RETURN_AGE_MIN <= now
+    }
+
+    /// Whether a watch that finds no memory gets an error that its client retries, instead of a final one. It may have
+    /// been sent away by another member, which takes it back if it returns. The retries cost CPU, so if the shortage
+    /// lasts for a request timeout, watches are rejected.
+    pub fn defers_watch(&mut self, now: Duration, retries: Retries) -> bool {
+        if retries != Retries::Refusals {
+            return false;
+        }
+        let ongoing = self.watch_shortage.filter(|shortage| now < shortage.forgotten_at);
+        let first_at = ongoing.map_or(now, |shortage| shortage.first_at);
+        self.watch_shortage = Some(Refusal { first_at, forgotten_at: now + self.request_timeout });
+        now < first_at + self.request_timeout
     }
 
     /// Whether to accept a new keep-alive stream. Those look alike, so one that seems to return pins nothing.

@@ -248,6 +248,30 @@ async fn large_responses_are_fragmented_on_request() {
     assert_eq!(fragments, [(0, true, 1), (0, true, 1), (0, false, 1), (1, false, 3)]);
 }
 
+/// The Go client gives a watch up for good after any other error, even one that a sick member has sent here.
+#[tokio::test]
+async fn watch_of_the_go_client_that_finds_no_memory_is_unavailable() {
+    let directory = tempfile::tempdir().unwrap();
+    let test_dir = TestDir::new(directory.path()).with_args(&["--memory-budget=64MiB"]);
+    let (_member, _client) = test_dir.start().await;
+    let open_as_go_client = async |receiver| {
+        let mut request = tonic::Request::new(ReceiverStream::new(receiver));
+        request.metadata_mut().insert("client-api-version", "3.7".parse().unwrap());
+        WatchClient::connect(format!("http://127.0.0.1:{}", test_dir.client_port)).await.unwrap().watch(request).await
+    };
+    let (requests, receiver) = mpsc::channel(1);
+    let mut responses = open_as_go_client(receiver).await.unwrap().into_inner();
+    let mut hog = Watcher::open(&test_dir).await;
+    for key_bytes in [50_000, 1] {
+        while !hog.create(prefix(&"x".repeat(key_bytes))).await.canceled {}
+    }
+
+    assert_eq!(open_as_go_client(mpsc::channel(1).1).await.unwrap_err().code(), Code::Unavailable, "a new stream");
+    let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(prefix("y"))) };
+    requests.send(create).await.unwrap();
+    assert_eq!(responses.message().await.unwrap_err().code(), Code::Unavailable, "a stream's first watcher");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_client_delays_no_other_and_misses_no_events() {
     const WRITES: usize = 3_000;

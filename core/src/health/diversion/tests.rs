@@ -151,3 +151,11 @@ fn login_stays_retryable_if_quorum_loss_ends_the_diversion() {
     diversion.on_login();
     assert!(!diversion.refuses_failed_login(Retries::Refusals));
 }
+
+#[test]
+fn watch_without_memory_may_retry_only_at_the_start_of_a_shortage() {
+    let (mut diversion, _) = start(Service::Normal, Retries::Refusals);
+    assert!(!diversion.defers_watch(ms(0), Retries::Unknown));
+    let deferred = [0, 6_999, 7_000, 13_000, 20_000].map(|now| diversion.defers_watch(ms(now), Retries::Refusals));
+    assert_eq!(deferred, [true, true, false, false, true]);
+}

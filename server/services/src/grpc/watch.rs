@@ -24,7 +24,7 @@ use crate::cluster::moving_watches;
 use crate::context::{ServerContext, respond};
 use crate::fanout::handle::{FanoutStopped, WatchStreamHandle};
 use crate::request::caller::Caller;
-use crate::request::diversion::StreamCall;
+use crate::request::diversion::{self, StreamCall};
 use crate::respond::chunked_reply::AcceptsChunks;
 use crate::respond::encoded::{EncodedStream, PREFIX_BYTES};
 use crate::task;
@@ -55,7 +55,11 @@ impl<B: Backend> Watch for WatchService<B> {
         let caller = self.member.check_metadata(&request)?;
         let wants_leader = self.member.requires_leader(request.metadata());
         let accepts_frames = request.extensions().get::<AcceptsChunks>().is_some();
-        let handle = self.member.fanout().open(wants_leader).await?;
+        let retries = diversion::retries(&request);
+        let handle = match self.member.fanout().open(wants_leader).await {
+            Err(status) if self.member.diverter().defers_watch(retries) => Err(Status::unavailable(status.message())),
+            opened => opened,
+        }?;
         let outbox = Arc::clone(&handle.outbox);
         let member = self.member.clone();
         let reader_task = task::spawn(async move {
@@ -73,7 +77,7 @@ impl<B: Backend> Watch for WatchService<B> {
                 handle.outbox.end(diverted);
             }
         });
-        let frames = Frames::new(self.member.clone(), outbox, reader_task);
+        let frames = Frames::new(self.member.clone(), outbox, reader_task, retries);
         if !accepts_frames {
             return respond(Responses { frames: Some(frames), received: BytesMut::new() });
         }

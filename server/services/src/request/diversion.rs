@@ -248,6 +248,11 @@ impl Diverter {
         Err(self.send_watch_away(stream))
     }
 
+    /// Whether a watch that has found no memory ends with `Unavailable`, so that its client opens it again.
+    pub(crate) fn defers_watch(&self, retries: Retries) -> bool {
+        self.is_enabled && self.policy().defers_watch(self.epoch.elapsed(), retries)
+    }
+
     fn send_watch_away(&self, stream: &StreamCall) -> Status {
         self.policy().moving_watches.on_sent_away(self.epoch.elapsed());
         // The client's only endpoint may be a load balancer.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use detcd_core::health::diversion::Retries;
 use detcd_io::failpoints::{Delayed, Failpoint};
 use detcd_io::memory::Consumer;
 use detcd_io::mutants::mutated;
@@ -34,6 +35,7 @@ pub(crate) struct Frames<B: Backend> {
     outbox: Arc<Outbox>,
     /// The task that reads the stream's requests.
     request_task: JoinHandle<()>,
+    retries: Retries,
     watchers: BTreeMap<i64, Watcher>,
     writer: Option<EventWriter>,
     /// Ends the stream after the frame that was being filled when the error occurred.
@@ -50,11 +52,17 @@ struct Watcher {
 }
 
 impl<B: Backend> Frames<B> {
-    pub(crate) const fn new(member: ServerContext<B>, outbox: Arc<Outbox>, request_task: JoinHandle<()>) -> Self {
+    pub(crate) const fn new(
+        member: ServerContext<B>,
+        outbox: Arc<Outbox>,
+        request_task: JoinHandle<()>,
+        retries: Retries,
+    ) -> Self {
         Self {
             member,
             outbox,
             request_task,
+            retries,
             watchers: BTreeMap::new(),
             writer: None,
             failure: None,
@@ -107,6 +115,11 @@ impl<B: Backend> Frames<B> {
             Message::Refused { reason, revision } => Some(self.rejection(watch_cancel_reason(reason), revision)),
             Message::OverBudget { revision } => {
                 self.member.driver().memory().count_refusal(Consumer::Watchers);
+                // Ending the stream would interrupt its other watchers.
+                if self.watchers.is_empty() && self.member.diverter().defers_watch(self.retries) {
+                    self.outbox.end(Status::unavailable(OVER_BUDGET));
+                    return None;
+                }
                 Some(self.rejection(OVER_BUDGET.to_owned(), revision))
             }
             Message::Cancelled { id, revision } => {

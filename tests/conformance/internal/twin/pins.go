@@ -144,6 +144,14 @@ var pins = append([]pin{
 		Cluster: three, Load: 22 * second, Spells: []Spell{{Start: 5 * second, Length: 17 * second, Fault: SlowDisksInTurn, Fsync: 200 * ms}},
 		Clients: []Client{writer, {Library: Go, Work: Work{Kind: AbandonedLease, TTL: 10 * second}}},
 	}},
+	{"sick/moving-watches-exceed-the-memory", "", Situation{
+		Cluster: limited(3, 135), Load: 12 * second,
+		Spells: []Spell{
+			{Start: 100 * ms, Length: 11900 * ms, Fault: Paused, Member: 2},
+			{Start: 2300 * ms, Length: 9700 * ms, Fault: Isolated},
+		},
+		Clients: []Client{{Library: Go, Work: Work{Kind: QuietWatch, Count: 4_741, OwnStreams: true}}},
+	}},
 
 	{"stop/only-endpoint-of-a-lease", stopsAtOnce, Situation{
 		Cluster: three, Load: 12 * second, Spells: []Spell{{Start: 1900 * ms, Length: 9 * second, Fault: Stopped}},
