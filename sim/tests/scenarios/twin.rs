@@ -169,6 +169,13 @@ fn moved_watch_is_excused_only_for_as_long_as_its_new_member_is_paused() {
     let mut after_a_short_pause = finding.clone();
     after_a_short_pause.situation.spells.iter_mut().for_each(|spell| spell.length_millis = 5_000);
     assert!(!after_a_short_pause.is_deliberate_trade());
+    let mut after_an_earlier_pause = finding.clone();
+    for spell in &mut after_an_earlier_pause.situation.spells {
+        if matches!(spell.fault, Fault::Paused { .. }) {
+            spell.start_millis = 0;
+        }
+    }
+    assert!(!after_an_earlier_pause.is_deliberate_trade());
 }
 
 #[test]

@@ -182,17 +182,25 @@ impl Finding {
         self.situation.clients.get(self.position)
     }
 
-    /// Whether this is the deliberate trade `moved-watch-meets-a-paused-member`: a watch has left a sick member, and
-    /// has then waited at another one for no longer than that one was paused. A sick member cannot know which of its
-    /// peers will fail next, so only keeping every watch could avoid this.
+    /// Whether this is the deliberate trade `moved-watch-meets-a-paused-member`: a watch has left an isolated member,
+    /// and has then waited at another one for no longer than that one was paused. The pause must have begun during the
+    /// isolation. The isolated member could then not know of it, so only keeping every watch could avoid this.
     #[must_use]
     pub fn is_deliberate_trade(&self) -> bool {
         let can_move = |client: &Client| {
             client.work == Work::BusyWatch && client.library != Library::Plain && client.only_endpoint.is_none()
         };
+        let is_isolated_at = |millis| {
+            self.situation.spells.iter().any(|spell| {
+                let span = spell.start_millis..spell.start_millis + spell.length_millis;
+                matches!(spell.fault, Fault::Isolated { .. }) && span.contains(&millis)
+            })
+        };
         let is_explained_by = |pause: &Spell| {
             let waited_max = Duration::from_millis(pause.length_millis) + MOVE_TIME_MAX;
-            matches!(pause.fault, Fault::Paused { .. }) && self.with_policies.longest_pause <= Some(waited_max)
+            matches!(pause.fault, Fault::Paused { .. })
+                && is_isolated_at(pause.start_millis)
+                && self.with_policies.longest_pause <= Some(waited_max)
         };
         self.harm == Harm::LongerPause
             && self.causes == [Policy::ClientDiversion]
