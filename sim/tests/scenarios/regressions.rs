@@ -176,7 +176,7 @@ fn quota_recovery_keeps_recent_history() {
 /// One member of three loses its machine while another lags. Repair would wait if the third were corrupted too.
 #[test]
 fn store_faults_spare_the_only_current_copy() {
-    let overrides = "trouble=20,moves,power-cuts,rot,steps,unlawful,compactions,streams,deletes,dice=14";
+    let overrides = "trouble=20,moves,power-cuts,rot,steps,unlawful,compactions,streams,deletes,dice=11";
     replay("21917355472255", overrides, &[" is lost", "store fault skipped"]);
 }
 
@@ -184,7 +184,7 @@ fn store_faults_spare_the_only_current_copy() {
 #[test]
 fn volume_losses_spare_the_quorum_that_a_wal_repair_needs() {
     let events = ["m1 rot: ", "open /data/member/wal-corrupt", "m1 crash: Kill", "m2 volume loss skipped"];
-    replay("279161088771390", "cuts,power-cuts,watchers,holders,locks,rate=5,dice=121", &events);
+    replay("279161088771390", "cuts,power-cuts,watchers,holders,locks,rate=5,dice=3", &events);
 }
 
 /// A new member sees the first member's bootstrap, whose only volume is then lost.
