@@ -14,12 +14,16 @@
 //! - A refusal means that there is a rival, and only a new term resolves a split vote. Such a candidate waits only if
 //!   its own disk was slow, or if several of its campaigns in a row have failed.
 //!
+//! A request to a voter that is restarting is lost. If the host reports new connections, the candidate repeats that
+//! request at once, instead of at its next timeout. It does not repeat requests on a shorter timer, because each one
+//! restarts the election timer of a voter that has granted it, even if the candidate cannot hear that voter.
+//!
 //! Invariant: the pacer only delays a timeout by a bounded number of others, or until a sync completes. Raft's safety
 //! does not depend on timeouts, and a voter treats a repeated request as a duplicate.
 
 use super::role::Role;
 use super::{Cause, Effect, Effects, Input, Message, Raft, Timer};
-use crate::ids::Term;
+use crate::ids::{MemberId, Term};
 
 /// The timeouts for which a first campaign waits for silent voters. With the default timeout, that covers syncs of
 /// several seconds.
@@ -56,6 +60,16 @@ impl CampaignPacer {
         let is_delayed = raft.log_lost.is_none() && self.delay(raft, effects);
         if !is_delayed {
             raft.step(Input::Expired(Timer::Election), effects);
+        }
+    }
+
+    /// Call this when a connection to `peer` has been established. A candidate asks for its vote again.
+    pub fn on_peer_connected(&self, raft: &Raft, peer: MemberId, effects: &mut Effects) {
+        let Role::Candidate(votes) = &raft.role else { return };
+        let has_sent_requests = raft.ballot().term == raft.term() && raft.log_lost.is_none();
+        let is_silent_voter = raft.other_voters().any(|voter| voter == peer) && !votes.has_response_from(peer);
+        if has_sent_requests && is_silent_voter {
+            repeat_request(raft, peer, effects);
         }
     }
 
@@ -104,13 +118,17 @@ impl CampaignPacer {
 /// Sends the vote request again to each voter that has not responded, because the first one may be lost.
 fn repeat_requests(raft: &Raft, effects: &mut Effects) {
     let Role::Candidate(votes) = &raft.role else { unreachable!("only a candidate requests votes") };
+    for voter in raft.other_voters().filter(|voter| !votes.has_response_from(*voter)) {
+        repeat_request(raft, voter, effects);
+    }
+}
+
+fn repeat_request(raft: &Raft, to: MemberId, effects: &mut Effects) {
     assert_eq!(raft.ballot().term, raft.term(), "a request is sent only after the candidate's own vote is durable");
     // Only the first request of a transfer may override a running leader's lease.
     let request = Message::VoteRequest { term: raft.term(), last: raft.last(), cause: Cause::Timeout };
     let term_probe = Message::PreVoteRequest { term: raft.term(), last: raft.last() };
-    for to in raft.other_voters().filter(|voter| !votes.has_response_from(*voter)) {
-        effects.extend([&request, &term_probe].map(|message| Effect::Send { to, message: message.clone() }));
-    }
+    effects.extend([request, term_probe].map(|message| Effect::Send { to, message }));
 }
 
 #[cfg(test)]
@@ -118,7 +136,7 @@ mod tests {
     use alloc::vec::Vec;
 
     use super::*;
-    use crate::ids::{Index, MemberId};
+    use crate::ids::Index;
     use crate::raft::{Config, Configuration, HardState, LogPosition, Restored};
 
     fn member() -> Raft {
@@ -199,6 +217,25 @@ mod tests {
             |effect: &Effect| matches!(effect, Effect::Send { message: Message::VoteRequest { .. }, .. });
         assert_eq!(effects.iter().filter(|effect| is_vote_request(effect)).count(), 2);
         raft.receive(MemberId(3), Message::VoteGranted { term: Term(1) }, &mut Effects::new()).unwrap();
+        assert!(raft.is_leader());
+    }
+
+    #[test]
+    fn candidate_wins_with_the_vote_of_a_member_that_has_just_connected() {
+        let (mut pacer, mut raft) = (CampaignPacer::default(), member());
+        let mut voter = member_in(MemberId(2), Term(0));
+        time_out(&mut pacer, &mut raft);
+        let mut requests = Effects::new();
+        pacer.on_peer_connected(&raft, voter.id(), &mut requests);
+        assert!(requests.is_empty(), "its own vote is not durable yet");
+        sync(&mut raft);
+        pacer.on_peer_connected(&raft, MemberId(4), &mut requests);
+        assert!(requests.is_empty(), "that member is no voter");
+
+        pacer.on_peer_connected(&raft, voter.id(), &mut requests);
+        let mut responses = deliver(&requests, raft.id(), &mut voter);
+        voter.step(Input::Persisted { writes: voter.writing() as u32 }, &mut responses);
+        deliver(&responses, voter.id(), &mut raft);
         assert!(raft.is_leader());
     }
 

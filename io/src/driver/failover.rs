@@ -1,7 +1,9 @@
-//! Supplies the clock and the transport's evidence to [`detcd_core::raft::failover`].
+//! Supplies the clock and the transport's evidence to [`detcd_core::raft::failover`] and
+//! [`detcd_core::raft::campaign`].
 
 use detcd_core::ids::MemberId;
 use detcd_core::policy::Policy;
+use detcd_core::raft::role::Role;
 
 use super::Driver;
 use crate::clock::Instant;
@@ -23,6 +25,21 @@ impl<B: Backend> Driver<B> {
         if self.timers.failover.on_refused(&mut self.raft, member, self.timers.epoch.elapsed(), &mut self.effects) {
             Mark::FastFailoverStarted.hit();
             tracing::info!(leader = %member, "leader refused a reconnect; starting fast failover");
+        }
+    }
+
+    /// Lets a candidate ask the voters that have connected since its last round. The health monitor's polls start a
+    /// round at least once per heartbeat interval. In a campaign's first round, its own vote is not durable yet, so the
+    /// connections from before the campaign cause no request.
+    pub(super) fn report_new_connections(&mut self) {
+        if !matches!(self.raft.role(), Role::Candidate(_)) || self.is_halted() {
+            return;
+        }
+        for &voter in &self.raft.configuration().voters {
+            let Some(since) = self.network.transport().active_since(voter) else { continue };
+            if self.timers.connections.insert(voter, since) != Some(since) {
+                self.timers.campaigns.on_peer_connected(&self.raft, voter, &mut self.effects);
+            }
         }
     }
 

@@ -270,6 +270,7 @@ impl<B: Backend> Driver<B> {
             self.drain_requests(urgent, now);
             self.drain_reports()?;
             self.fire_timers(now);
+            self.report_new_connections();
             self.release_held()?;
             self.execute_effects(now)?;
             if self.network.should_drop_removed_leader(self.raft.leader()) {

@@ -25,6 +25,8 @@ pub(super) struct Timers {
     interval: Duration,
     pub(super) idle: IdleDetector,
     pub(super) campaigns: CampaignPacer,
+    /// When each voter had connected, as of this member's latest campaign.
+    pub(super) connections: BTreeMap<MemberId, Instant>,
     pub(super) failover: Failover,
     pub(super) meters: Meters,
     /// The origin of the times in `failover` and `meters`.
@@ -45,6 +47,7 @@ impl Timers {
             interval: tick,
             idle,
             campaigns: CampaignPacer::default(),
+            connections: BTreeMap::new(),
             failover: Failover::new(tick),
             meters: Meters::default(),
             epoch: Instant::now(),

@@ -320,6 +320,11 @@ fn elections_converge_if_the_quorum_needs_a_slow_voter() {
 }
 
 #[test]
+fn candidate_does_not_wait_for_a_slow_voter_once_the_killed_leader_is_back() {
+    assert_no_harm(&Situation::draw(62_510));
+}
+
+#[test]
 fn quorum_returns_in_time_if_two_members_restart_on_slow_disks() {
     assert_no_harm(&Situation::draw(40_661));
 }
