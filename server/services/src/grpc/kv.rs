@@ -239,8 +239,7 @@ impl<B: Backend> Kv for KvService<B> {
         response.extensions_mut().insert(SharedPermit::clone(&shared_permit));
         task::spawn(async move {
             let mut reply_permit = member.reply_budget().permit();
-            let result =
-                stream_range(&member, &permit, read, LargeRead::of(caller.sheddable), &mut reply_permit, &chunks).await;
+            let result = stream_range(&member, &caller, &request, &permit, read, &mut reply_permit, &chunks).await;
             // The last chunks are still queued.
             reply_permit.into_charge().map(|charge| shared_permit.set(charge));
             if let Err(status) = result {
@@ -321,12 +320,14 @@ impl<B: Backend> Kv for KvService<B> {
 /// Sends a range in chunks of bounded size. It holds no lock or transaction while it waits for the client.
 async fn stream_range<B: Backend>(
     member: &ServerContext<B>,
+    caller: &Caller,
+    request: &RangeRequest,
     permit: &Permit,
     mut read: StreamRead,
-    mut large_read: LargeRead,
     reply_permit: &mut ReplyPermit<'_>,
     chunks: &mpsc::Sender<Result<pb::RangeStreamResponse, Status>>,
 ) -> Result<(), Status> {
+    let mut large_read = LargeRead::of(caller.sheddable);
     let mut size = ChunkSize::new(member.limits().request_bytes_max);
     let stats = member.store().stats();
     let mut started = Instant::now();
@@ -339,7 +340,7 @@ async fn stream_range<B: Backend>(
             Progress::More => member.shedder().next_turn(&mut large_read).await?,
             Progress::Rejected(reason) => return Err(rejection_status(reason)),
             Progress::Done(chunk) => {
-                Authorizer::new(member).recheck(permit)?;
+                Authorizer::new(member).recheck_read(permit, caller, Action::Range(request)).await?;
                 let is_last = chunk.end.is_some();
                 add(&stats.ranges, 1);
                 stats.range.observe(true, started.elapsed());

@@ -138,6 +138,8 @@ async fn long_read_is_not_failed_by_a_change_of_other_roles() {
         for _ in 0..10 {
             let list = pb::RangeRequest { keys_only: true, ..range("b", "d") };
             assert_eq!(user.kv().range(user.request(list.clone())).await.unwrap().into_inner().count, 20_000);
+            let mut chunks = user.kv().range_stream(user.request(list.clone())).await.unwrap().into_inner();
+            while chunks.message().await.unwrap().is_some() {}
             user.txn(RequestRange(list)).await.unwrap();
         }
     };
