@@ -241,3 +241,18 @@ func TestSlowestSpellSetsTheDelay(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyAGapOrARepetitionCountsAsAMissedEvent(t *testing.T) {
+	for _, test := range []struct {
+		versions []int64
+		missed   int
+	}{{[]int64{2, 3}, 0}, {[]int64{1, 2, 3}, 0}, {[]int64{1, 3}, 1}, {[]int64{2, 2}, 1}, {[]int64{2, 1}, 1}} {
+		w := worker{held: make([]heldStream, 1), arrivals: map[int64]time.Time{}}
+		for _, version := range test.versions {
+			w.onStreamReply(&w.held[0], version, nil)
+		}
+		if w.record.MissedEvents != test.missed {
+			t.Errorf("versions %v count as %d missed events", test.versions, w.record.MissedEvents)
+		}
+	}
+}

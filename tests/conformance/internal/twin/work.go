@@ -171,8 +171,10 @@ func (w *worker) onStreamReply(stream *heldStream, version int64, err error) {
 		w.record.noteError(err)
 	case version == 0:
 		stream.isOpen = true
+	case version == 1 && stream.version == 0:
+		// Both watched keys have the version 1 before the first watcher is created. On any server, the Go client resumes a
+		// watch without events at the revision of its creation, so it can still get that version.
 	default:
-		// Both watched keys have the version 1 before the first watcher is created.
 		if version != max(stream.version, 1)+1 {
 			w.record.MissedEvents++
 			w.record.noteError(fmt.Errorf("the event of version %d followed that of version %d", version, stream.version))
