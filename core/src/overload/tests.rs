@@ -59,10 +59,10 @@ fn write(client: u16, now: u64, timeout: u64) -> Write {
     Write { id: id(client, now), bytes: 100, arrived: ms(now), timeout: ms(timeout) }
 }
 
-/// Its window is full of one proposal.
+/// Its window is full of one proposal, which is large enough to explain a delay.
 fn blocked_queue() -> (WriteQueue<()>, Slot) {
     let mut queue = WriteQueue::default();
-    let verdict = queue.admit(Write { bytes: 50_000, ..write(0, 0, 2_000) }, Memory::Enough);
+    let verdict = queue.admit(Write { bytes: 200_000, ..write(0, 0, 2_000) }, Memory::Enough);
     let Some(Verdict::Propose(slot)) = verdict else { panic!("{verdict:?}") };
     (queue, slot)
 }
@@ -80,7 +80,7 @@ fn small_write_does_not_wait_for_a_single_burst_to_drain() {
 
 #[test]
 fn more_small_writes_pass_at_once_while_the_log_is_idle() {
-    let passed = [LogLoad(0), LogLoad(51_000)].map(|load| {
+    let passed = [LogLoad(0), LogLoad(201_000)].map(|load| {
         let (mut queue, _) = blocked_queue();
         queue.observe(ms(60), LogRound { commit: 0, load });
         let retry = Write { bytes: 3_000, ..write(LIGHT, 60, 1_000) };
@@ -124,7 +124,7 @@ fn lost_large_proposal_delays_only_large_probes() {
         queue.wait(next, ());
         (100..7_000).find(|now| queue.poll(ms(*now)).is_some())
     };
-    assert_eq!([write(0, 100, 7_000), large_write(100)].map(probe_millis), [Some(150), Some(1_652)]);
+    assert_eq!([write(0, 100, 7_000), large_write(100)].map(probe_millis), [Some(150), Some(1_507)]);
 }
 
 #[test]

@@ -23,7 +23,8 @@
 //!
 //! One late round with a load cannot show whether the bandwidth or the base latency is the cause. The window then
 //! assumes [`BYTES_PER_SECOND_USUAL`], unless the previous round has shown less. If that is wrong, light clients wait
-//! behind the start of a flood, as they do on etcd. The opposite mistake would hold back writes that etcd serves.
+//! behind the start of a flood, as they do on etcd. The opposite mistake would hold back writes that etcd serves. For
+//! the same reason, the window stays `Open` during a light round that is not late enough to be a stall yet.
 //!
 //! # Invariants
 //!
@@ -50,10 +51,13 @@ const SIZE_MIN: u64 = 32 << 10;
 const BYTES_PER_SECOND_MIN: u64 = SIZE_MIN * 1_000 / QUEUEING_MAX.as_millis() as u64;
 /// Almost every pipeline is faster than this, which is about a thousand small writes per second.
 const BYTES_PER_SECOND_USUAL: u64 = 1 << 20;
-/// How much longer than its load explains a round must take to be a stall, if it follows a pause on a fast pipeline.
+/// How much longer than its load explains a round must take to be a stall, on a pipeline that was fast until then.
 const FIRST_STALL_MARGIN: Duration = QUEUEING_MAX.checked_div(2).unwrap();
 /// The same for any other round. Those of a flood on a slow pipeline would otherwise raise the base latency in turn.
 const FURTHER_STALL_MARGIN: Duration = Duration::from_millis(500);
+/// The window stays open for this long while a light round is late. If the round turns out to be load, a flood of eight
+/// times the capacity has queued less than the usual deadline of 2 s.
+const UNDECIDED_MAX: Duration = Duration::from_millis(200);
 /// The highest base latency of a fast pipeline.
 const FAST_BASE_MAX: Duration = Duration::from_millis(30);
 /// The duration of a round with less load is mostly noise, so it shows no bandwidth.
@@ -105,8 +109,6 @@ struct LogView {
     round: Round,
     /// The base latency when the round began. A stall raises the window's base latency while it lasts.
     base: Duration,
-    /// Whether the log was idle when the round began.
-    follows_pause: bool,
     /// The bandwidth that the previous round has shown, if any.
     bytes_per_second: Option<u64>,
 }
@@ -122,7 +124,7 @@ impl LogView {
 
     /// The cost that a round of this duration is expected to complete. A measurement is halved, because it varies.
     fn expected_bytes_in(&self, duration: Duration) -> u64 {
-        let is_first = self.follows_pause && self.base < FAST_BASE_MAX;
+        let is_first = self.base < FAST_BASE_MAX;
         let margin = if is_first { FIRST_STALL_MARGIN } else { self.base.max(FURTHER_STALL_MARGIN) };
         let measured = self.bytes_per_second.map_or(u64::MAX, |rate| rate / 2);
         scale(measured.min(BYTES_PER_SECOND_USUAL), duration.saturating_sub(margin), Duration::from_secs(1))
@@ -179,6 +181,7 @@ impl Window {
         let round = self.pipeline.round();
         let makes_progress = self.time_without_progress(now) < STALL_MAX;
         let is_on_time = makes_progress && self.pipeline.age(now) < self.on_time_latency_max();
+        let is_on_time = is_on_time || self.may_become_stall(now, round);
         if self.is_stall(now, round) {
             State::Stalled
         } else if self.drain.is_some() {
@@ -211,6 +214,14 @@ impl Window {
         is_unexplained && (ON_TIME_MAX..STALL_MAX).contains(&duration) && self.was_idle_before(round)
     }
 
+    /// Whether a round that began on time is so light that it will soon either end or prove to be a stall. Holding
+    /// writes back until then would only reorder them, or make them miss a sync.
+    fn may_become_stall(&self, now: Duration, round: Round) -> bool {
+        let began_on_time = self.pipeline.age(round.since) < self.on_time_latency_max();
+        let decided_at = round.since + UNDECIDED_MAX;
+        began_on_time && now < decided_at && self.is_stall(decided_at, round)
+    }
+
     /// After a heavy load, a throttled disk delays a light round too.
     fn was_idle_before(&self, round: Round) -> bool {
         self.is_unsaturated() && self.drained_at.is_none_or(|at| at + DRAIN_INTERVAL_MIN < round.since)
@@ -225,7 +236,6 @@ impl Window {
         if commit != self.log.commit || self.log.round.load == 0 {
             self.log.round.since = now;
             self.log.base = self.base;
-            self.log.follows_pause = self.log.round.load == 0;
         }
         self.log.commit = commit;
         self.log.round.load = log_load;

@@ -175,6 +175,15 @@ fn burst_that_begins_with_the_first_slow_sync_is_not_held_back() {
 }
 
 #[test]
+fn burst_is_not_held_back_when_the_syncs_slow_down_in_the_middle_of_it() {
+    for case @ (members, fsync) in [1, 3].into_iter().flat_map(|members| [173, 400].map(|ms| (members, ms))) {
+        let arrivals = |now, _| if (3_000..3_700).contains(&now) { 40 } else { 0 };
+        let model = Model::run(members, 7_000, arrivals, |now, _| Some(if now < 3_150 { 1 } else { fsync }));
+        assert_eq!(model.last_slower_than(2 * fsync + 5), None, "{case:?}");
+    }
+}
+
+#[test]
 fn writes_that_follow_a_large_first_batch_on_a_slow_disk_are_not_held_back() {
     for case @ (members, fsync) in [1, 3].into_iter().flat_map(|members| [800, 2_000].map(|ms| (members, ms))) {
         let arrivals = |now, _| match now {
