@@ -4,6 +4,10 @@ use crate::memory::{Consumer, MemoryBudget, Shares};
 
 /// Messages queued for one stream to a peer. When full, new messages are dropped and the peer is reported unreachable.
 pub const STREAM_MESSAGES_MAX: usize = 4096;
+/// Appends that one follower has not acknowledged. At the limit, the leader pauses appends to it. Raft counts them
+/// before they are merged, so this is about the number of writes that a follower can receive and apply during one slow
+/// sync. With etcd's 512, that follower's clients would wait for its disk at a few hundred writes per second.
+pub const IN_FLIGHT_MESSAGES_MAX: u32 = STREAM_MESSAGES_MAX as u32;
 /// Messages queued for POST to a peer that has no open stream. Overflow is handled as for a stream. Proposals get the
 /// larger stream limit.
 pub const PIPELINE_MESSAGES_MAX: usize = 64;

@@ -15,7 +15,7 @@ use detcd_io::driver::Peers;
 use detcd_io::entropy::Entropy;
 use detcd_io::fault::Fault;
 use detcd_io::memory::MemoryBudget;
-use detcd_io::peer::limits::ByteLimits;
+use detcd_io::peer::limits::{ByteLimits, IN_FLIGHT_MESSAGES_MAX};
 use detcd_io::peer::snapshot_receiver::receiver;
 use detcd_io::peer::{Directory, Inbox, Incoming, Peer, inbox_with_budget};
 use detcd_io::repair::{RepairConfig, boot_with_repair};
@@ -79,7 +79,8 @@ fn raft_config(config: &Config) -> raft::Config {
     let ticks = u32::try_from(config.raft.election_ticks).unwrap_or(u32::MAX / 2);
     let election = raft::Delay::between(ticks, ticks * 2 - 1);
     let in_flight_bytes_max = ByteLimits::window(&config.limits.memory) as u64;
-    let limits = raft::Limits { in_flight_bytes_max, ..raft::Limits::DEFAULT };
+    let limits =
+        raft::Limits { in_flight_messages_max: IN_FLIGHT_MESSAGES_MAX, in_flight_bytes_max, ..raft::Limits::DEFAULT };
     raft::Config { election, pre_vote: config.raft.pre_vote, limits, ..raft::Config::new(MemberId(0)) }
 }
 

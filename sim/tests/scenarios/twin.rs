@@ -355,6 +355,18 @@ fn bursts_that_have_ended_do_not_wait_for_the_window() {
 }
 
 #[test]
+fn burst_is_not_held_back_while_a_light_round_may_still_prove_to_be_a_slow_sync() {
+    for seed in [43_596, 60_571] {
+        assert_no_harm(&Situation::draw(seed));
+    }
+}
+
+#[test]
+fn follower_with_a_slow_disk_keeps_up_with_a_burst_of_its_clients() {
+    assert_no_harm(&Situation::draw(43_750));
+}
+
+#[test]
 fn import_is_not_held_back_on_a_disk_that_has_just_slowed_down() {
     let import = client(GO, None, Work::Import { start_millis: 1_100, puts: 600, value_bytes: 50_000 });
     let slowed = three_members(12_000, &[spell(1_000, 11_000, slow_disks(300))], &[import]);
