@@ -180,6 +180,7 @@ fn queued_units_max(memory: &MemoryBudget) -> u32 {
 #[derive(Clone, Debug)]
 pub struct DriverHandle {
     requests: mpsc::Sender<Request>,
+    reads: mpsc::Sender<Request>,
     urgent: mpsc::Sender<Request>,
     state: Arc<MemberState>,
     counters: Arc<DriverCounters>,
@@ -194,6 +195,7 @@ pub struct DriverHandle {
 impl DriverHandle {
     pub(crate) fn new(
         requests: mpsc::Sender<Request>,
+        reads: mpsc::Sender<Request>,
         urgent: mpsc::Sender<Request>,
         state: Arc<MemberState>,
         request_ids: RequestIds,
@@ -202,6 +204,7 @@ impl DriverHandle {
         let queued = Arc::new(Semaphore::new(queued_units_max(&memory) as usize));
         Self {
             requests,
+            reads,
             urgent,
             state,
             counters: Arc::default(),
@@ -254,14 +257,10 @@ impl DriverHandle {
                 Box::pin(Arc::clone(&self.queued).acquire_many_owned(units)).await.ok()
             }
         };
-        self.send_request(Request::Propose {
-            ticket,
-            kind: EntryKind::Normal,
-            payload,
-            only_in: None,
-            queued,
-            responder,
-        })
+        send(
+            &self.requests,
+            Request::Propose { ticket, kind: EntryKind::Normal, payload, only_in: None, queued, responder },
+        )
         .await?;
         response.await.unwrap_or(Err(ProposeError::Stopped))
     }
@@ -284,7 +283,7 @@ impl DriverHandle {
         let (responder, response) = oneshot::channel();
         let change =
             Request::Propose { ticket, kind: EntryKind::ConfChange, payload, only_in, queued: None, responder };
-        self.send_request(change).await?;
+        send(&self.requests, change).await?;
         self.receive(response).await?
     }
 
@@ -294,7 +293,7 @@ impl DriverHandle {
     /// [`ProposeError`].
     pub async fn progress(&self, member: MemberId) -> Result<Option<Progress>, ProposeError> {
         let (responder, response) = oneshot::channel();
-        self.send_request(Request::Progress { member, responder }).await?;
+        send(&self.requests, Request::Progress { member, responder }).await?;
         self.receive(response).await
     }
 
@@ -303,7 +302,7 @@ impl DriverHandle {
     /// # Errors
     /// [`ProposeError`].
     pub async fn transfer(&self, to: MemberId) -> Result<(), ProposeError> {
-        self.send_request(Request::Transfer { to }).await
+        send(&self.requests, Request::Transfer { to }).await
     }
 
     /// Reports that a peer has applied the entry at `position`. Best effort: it is dropped if the urgent queue is full.
@@ -316,7 +315,7 @@ impl DriverHandle {
     /// # Errors
     /// [`ProposeError`].
     pub async fn advance_election(&self, ticks: u32) -> Result<(), ProposeError> {
-        self.send_request(Request::AdvanceElection { ticks }).await
+        send(&self.requests, Request::AdvanceElection { ticks }).await
     }
 
     /// Waits until the local store has applied everything that was committed at the time of the call.
@@ -325,7 +324,7 @@ impl DriverHandle {
     /// [`ProposeError`].
     pub async fn read_barrier(&self) -> Result<ReadTimes, ProposeError> {
         let (responder, response) = oneshot::channel();
-        self.send_request(Request::Read { responder }).await?;
+        send(&self.reads, Request::Read { responder }).await?;
         response.await.unwrap_or(Err(ProposeError::Stopped))
     }
 
@@ -335,7 +334,7 @@ impl DriverHandle {
     /// [`ProposeError`].
     pub async fn flush(&self) -> Result<(), ProposeError> {
         let (responder, response) = oneshot::channel();
-        self.send_request(Request::Flush { responder }).await?;
+        send(&self.requests, Request::Flush { responder }).await?;
         self.receive(response).await
     }
 
@@ -448,16 +447,14 @@ impl DriverHandle {
             () = self.stopped() => Err(ProposeError::Stopped),
         }
     }
+}
 
-    async fn send_request(&self, request: Request) -> Result<(), ProposeError> {
-        match self.requests.try_send(request) {
-            Ok(()) => Ok(()),
-            Err(TrySendError::Closed(_)) => Err(ProposeError::Stopped),
-            // Boxed, so that this rare case does not enlarge every request's future.
-            Err(TrySendError::Full(request)) => {
-                Box::pin(self.requests.send(request)).await.map_err(|_| ProposeError::Stopped)
-            }
-        }
+async fn send(queue: &mpsc::Sender<Request>, request: Request) -> Result<(), ProposeError> {
+    match queue.try_send(request) {
+        Ok(()) => Ok(()),
+        Err(TrySendError::Closed(_)) => Err(ProposeError::Stopped),
+        // Boxed, so that this rare case does not enlarge every request's future.
+        Err(TrySendError::Full(request)) => Box::pin(queue.send(request)).await.map_err(|_| ProposeError::Stopped),
     }
 }
 
@@ -505,7 +502,14 @@ mod tests {
     fn payloads_of_cancelled_proposals_stay_bounded_in_bytes() {
         let ((requests, mut queue), (urgent, _)) = (mpsc::channel(100), mpsc::channel(1));
         let memory = MemoryBudget::new(Shares::default().with(Consumer::Requests, 8 << 20));
-        let driver = DriverHandle::new(requests, urgent, Arc::default(), RequestIds::new(MemberId(1), 0), memory);
+        let driver = DriverHandle::new(
+            requests,
+            urgent.clone(),
+            urgent,
+            Arc::default(),
+            RequestIds::new(MemberId(1), 0),
+            memory,
+        );
         let propose_and_cancel = || {
             let proposing = pin!(driver.propose(driver.ticket(), vec![0; 1 << 20].into()));
             assert!(proposing.poll(&mut Context::from_waker(Waker::noop())).is_pending());
@@ -521,7 +525,14 @@ mod tests {
     fn request_that_is_left_in_a_closed_queue_does_not_wait_forever() {
         let ((requests, mut queue), (urgent, _urgent)) = (mpsc::channel(1), mpsc::channel(1));
         let memory = MemoryBudget::new(Shares::default());
-        let driver = DriverHandle::new(requests, urgent, Arc::default(), RequestIds::new(MemberId(1), 0), memory);
+        let driver = DriverHandle::new(
+            requests,
+            urgent.clone(),
+            urgent,
+            Arc::default(),
+            RequestIds::new(MemberId(1), 0),
+            memory,
+        );
         let mut both = pin!(async { tokio::join!(driver.flush(), driver.vitals()) });
         assert!(both.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
         queue.close();

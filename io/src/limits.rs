@@ -2,7 +2,8 @@
 //!
 //! Limits in bytes that scale with the machine are shares of the [memory budget](crate::memory).
 
-/// Requests queued for the driver. When full, senders wait.
+/// Requests queued for the driver. Linearizable reads have a queue of their own, of the same length. When full, senders
+/// wait.
 pub const QUEUED_REQUESTS_MAX: usize = 4096;
 /// Requests that the driver processes before it executes their effects.
 pub const REQUESTS_PER_STEP: usize = 1024;

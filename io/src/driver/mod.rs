@@ -194,12 +194,20 @@ impl<B: Backend> Driver<B> {
     pub fn new(parts: Parts<B>) -> (Self, DriverHandle) {
         let Parts { raft, store, workers, entry_reads, peers, entropy, settings, stop } = parts;
         let (sender, requests) = mpsc::channel(limits::QUEUED_REQUESTS_MAX);
+        let (read_sender, reads) = mpsc::channel(limits::QUEUED_REQUESTS_MAX);
         let (urgent_sender, urgent) = mpsc::channel(limits::URGENT_REQUESTS_MAX);
         let state = Arc::new(MemberState::new(settings.policies));
         // The clock alone would repeat after it was set back.
         let seed = settings.wall_millis ^ entropy.fork(3).draw(0, u64::MAX);
         let request_ids = RequestIds::new(settings.member, seed);
-        let handle = DriverHandle::new(sender, urgent_sender, Arc::clone(&state), request_ids, settings.memory.clone());
+        let handle = DriverHandle::new(
+            sender,
+            read_sender,
+            urgent_sender,
+            Arc::clone(&state),
+            request_ids,
+            settings.memory.clone(),
+        );
         let applied = store.applied();
         state.set_applied(applied.index, applied.term);
         let applier = Applier::new(store.clone());
@@ -209,7 +217,7 @@ impl<B: Backend> Driver<B> {
             raft,
             effects: Effects::new(),
             timers: Timers::new(settings.tick, settings.election_timeout, entropy),
-            queues: Queues::new(requests, urgent, stop, LogMemory::new(settings.memory.clone(), entry_reads)),
+            queues: Queues::new(requests, reads, urgent, stop, LogMemory::new(settings.memory.clone(), entry_reads)),
             applier,
             network: PeerNetwork::new(
                 peers,
@@ -258,7 +266,7 @@ impl<B: Backend> Driver<B> {
                 Wake::Snapshot(SnapshotEvent::Created(outgoing)) => self.on_snapshot_created(outgoing)?,
                 Wake::Snapshot(SnapshotEvent::Staged(staged)) => self.on_staged(staged)?,
                 Wake::EntriesRead(result) => self.on_entries_read(result)?,
-                Wake::Urgent(request) => urgent = Some(request),
+                Wake::Urgent(request) | Wake::Read(request) => urgent = Some(request),
                 Wake::Report(report) => self.on_report(report)?,
                 Wake::Completion(completion) => self.on_completion(completion)?,
             }

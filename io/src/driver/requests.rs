@@ -14,8 +14,8 @@ use crate::store::backend::Backend;
 use crate::workers::commit::Job;
 
 impl<B: Backend> Driver<B> {
-    /// Processes a bounded number of queued requests. Urgent ones come first, and are accepted even while the WAL
-    /// writer lags. Other proposals are dropped if their caller has left.
+    /// Processes a bounded number of queued requests. Urgent ones and reads come first, and are accepted even while
+    /// the WAL writer lags. Other proposals are dropped if their caller has left.
     pub(super) fn drain_requests(&mut self, mut urgent: Option<Request>, now: Instant) {
         for _ in 0..limits::URGENT_REQUESTS_MAX {
             let Some(request) = urgent.take().or_else(|| self.queues.next_urgent()) else { break };
@@ -23,6 +23,10 @@ impl<B: Backend> Driver<B> {
         }
         // The urgent queue holds no more requests than the loop handles.
         self.reused_leases.forget(self.applier.applied());
+        for _ in 0..limits::REQUESTS_PER_STEP {
+            let Some(read) = self.queues.next_read() else { break };
+            self.on_request(read, limits::UNAPPLIED_MAX, now);
+        }
         if self.durability.accepts_proposals(&self.raft) {
             for _ in 0..limits::REQUESTS_PER_STEP {
                 let Some(request) = self.durability.first_request.take().or_else(|| self.queues.next_request()) else {

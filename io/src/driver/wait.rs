@@ -21,6 +21,8 @@ const BUSY_PROPOSALS: usize = 2;
 /// The request queues and the shutdown signal.
 pub(super) struct Queues {
     requests: mpsc::Receiver<Request>,
+    /// Linearizable reads need no disk, so they must not wait behind proposals while the WAL or the Raft log is full.
+    reads: mpsc::Receiver<Request>,
     urgent: mpsc::Receiver<Request>,
     stop: oneshot::Receiver<()>,
     /// Decides whether proposals and appends are admitted, and reads evicted entries back.
@@ -30,6 +32,7 @@ pub(super) struct Queues {
 /// The event that woke the driver.
 pub(super) enum Wake {
     Request(Request),
+    Read(Request),
     Peer(Incoming),
     Snapshot(SnapshotEvent),
     Urgent(Request),
@@ -45,16 +48,22 @@ pub(super) enum Wake {
 impl Queues {
     pub(super) fn new(
         requests: mpsc::Receiver<Request>,
+        reads: mpsc::Receiver<Request>,
         urgent: mpsc::Receiver<Request>,
         stop: oneshot::Receiver<()>,
         log: LogMemory,
     ) -> Self {
-        Self { requests, urgent, stop, log }
+        Self { requests, reads, urgent, stop, log }
     }
 
     /// The next queued request, unless the Raft log is full.
     pub(super) fn next_request(&mut self) -> Option<Request> {
         self.log.admits_requests().then(|| self.requests.try_recv().ok())?
+    }
+
+    /// The next queued read.
+    pub(super) fn next_read(&mut self) -> Option<Request> {
+        self.reads.try_recv().ok()
     }
 
     /// The next queued urgent request.
@@ -81,7 +90,7 @@ impl<B: Backend> Driver<B> {
         let accepts_proposals = self.durability.accepts_proposals(&self.raft);
         let has_writes = self.durability.has_urgent_writes();
         let admits_entries = self.admits_peer_entries();
-        let Queues { requests, urgent, stop, log } = &mut self.queues;
+        let Queues { requests, reads, urgent, stop, log } = &mut self.queues;
         let workers = &mut self.durability.workers;
         let inbox = self.network.inbox();
         inbox.admit_entries(admits_entries);
@@ -98,10 +107,11 @@ impl<B: Backend> Driver<B> {
             result = log.read_result() => Wake::EntriesRead(result),
             Some(event) = workers.snapshot_workers.events.recv() => Wake::Snapshot(event),
             request = requests.recv(), if accepts_proposals && admits_requests => request.map_or(Wake::Stop, Wake::Request),
+            request = reads.recv() => request.map_or(Wake::Stop, Wake::Read),
             () = send_wal_batch(&workers.wal, &mut self.durability.outgoing), if has_writes => Wake::WalBatchSent,
             () = self.timers.wakeup.until(deadline) => Wake::Deadline,
         };
-        if matches!(wake, Wake::Request(_)) && BUSY_PROPOSALS <= self.pending.proposals() {
+        if matches!(wake, Wake::Request(_) | Wake::Read(_)) && BUSY_PROPOSALS <= self.pending.proposals() {
             tokio::task::yield_now().await;
         }
         wake

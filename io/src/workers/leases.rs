@@ -460,7 +460,8 @@ mod tests {
         let state = Arc::new(MemberState::default());
         state.elect(TERM);
         let tickets = RequestIds::new(MemberId(1), 0);
-        let driver = DriverHandle::new(request_sender, urgent, state, tickets, MemoryBudget::default());
+        let driver =
+            DriverHandle::new(request_sender.clone(), request_sender, urgent, state, tickets, MemoryBudget::default());
         tokio::spawn(LessorTask::new(store, driver, Arc::new(NoPeers), Duration::from_secs(7)).run());
         let (mut revoked, mut checkpoints) = (0, 0);
         while revoked == 0 || checkpoints == 0 {
@@ -491,7 +492,14 @@ mod tests {
         store.on_leadership_confirmed(TERM, 0);
         let (requests, _unanswered) = mpsc::channel(1);
         let tickets = RequestIds::new(MemberId(1), 0);
-        let driver = DriverHandle::new(requests.clone(), requests, Arc::default(), tickets, MemoryBudget::default());
+        let driver = DriverHandle::new(
+            requests.clone(),
+            requests.clone(),
+            requests,
+            Arc::default(),
+            tickets,
+            MemoryBudget::default(),
+        );
         driver.state().elect(TERM);
         tokio::spawn(checkpoint_all(store.clone(), driver, Duration::from_secs(2)));
         tokio::time::sleep(Duration::from_secs(10)).await;
@@ -513,6 +521,7 @@ mod tests {
         let (urgent, mut urgent_requests) = mpsc::channel(16);
         let state = Arc::new(MemberState::default());
         let driver = DriverHandle::new(
+            request_sender.clone(),
             request_sender,
             urgent,
             Arc::clone(&state),

@@ -189,6 +189,20 @@ async fn full_backend_rejects_puts_until_space_is_freed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn read_does_not_wait_behind_proposals_while_the_wal_queue_is_full() {
+    let storage = Storage::new();
+    let node = storage.start().await;
+    node.put("before").await.unwrap().unwrap();
+    storage.disk.block_syncs();
+    let mut puts = Vec::new();
+    for number in 0..2 * limits::WAL_BATCHES_MAX {
+        puts.push(node.put(value(number)));
+        tokio::time::sleep(Duration::from_millis(12)).await;
+    }
+    assert_eq!(node.get().await.unwrap(), "before");
+}
+
+#[tokio::test(start_paused = true)]
 async fn queued_put_is_not_proposed_once_its_caller_has_left() {
     let storage = Storage::new();
     let mut node = storage.assemble().await;
