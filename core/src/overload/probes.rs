@@ -27,6 +27,10 @@ pub(super) struct Probes {
 }
 
 impl Probes {
+    pub(super) const fn is_abandoned(&self) -> bool {
+        self.is_abandoned
+    }
+
     pub(super) const fn is_early_probe_due(&self) -> bool {
         self.is_abandoned && self.early_probes < EARLY_PROBES_MAX
     }

@@ -105,6 +105,14 @@ fn abandoned_proposal_does_not_delay_the_next_write() {
 }
 
 #[test]
+fn lost_burst_does_not_hold_back_the_next_one() {
+    let (mut queue, _) = blocked_queue();
+    queue.cancel(id(0, 0));
+    queue.observe(ms(12_000), LogRound::default());
+    assert!((12_000..12_040).all(|now| queue.admit(large_write(now), Memory::Enough).is_some()));
+}
+
+#[test]
 fn cancelling_every_write_does_not_bypass_the_window() {
     let (mut queue, _) = blocked_queue();
     queue.cancel(id(0, 0));

@@ -43,6 +43,10 @@ impl Throughput {
         self.saturation = self.saturation.max(Saturation::Confirmed);
     }
 
+    pub(super) const fn end_saturation(&mut self) {
+        self.saturation = Saturation::None;
+    }
+
     pub(super) fn bytes_in(&self, time: Duration) -> u64 {
         scale(self.per_second, time, SECOND)
     }

@@ -28,6 +28,7 @@
 //!
 //! # Invariants
 //!
+//! - A load that ended [`QUIET_MIN`] ago holds back no write.
 //! - A delay without load holds back no write, for up to [`STALL_MAX`].
 //! - A write's wait is predicted only while the saturation is confirmed and proposals still complete.
 //! - A full window always lets a [probe](super::probes) through eventually.
@@ -58,6 +59,8 @@ const FURTHER_STALL_MARGIN: Duration = Duration::from_millis(500);
 /// The window stays open for this long while a light round is late. If the round turns out to be load, a flood of eight
 /// times the capacity has queued less than the usual deadline of 2 s.
 const UNDECIDED_MAX: Duration = Duration::from_millis(200);
+/// After this long without a proposal, the load before it says nothing about the next one. A flood pauses for less.
+const QUIET_MIN: Duration = Duration::from_secs(3);
 /// The highest base latency of a fast pipeline.
 const FAST_BASE_MAX: Duration = Duration::from_millis(30);
 /// The duration of a round with less load is mostly noise, so it shows no bandwidth.
@@ -230,6 +233,9 @@ impl Window {
     /// Follows the Raft log, which has the proposals of all members, and raises the base latency during a stall. The
     /// writes that pass meanwhile make the next round heavy, so that round could not show it.
     pub(super) fn observe(&mut self, now: Duration, commit: u64, log_load: u64) {
+        if log_load == 0 && self.is_quiet(now) {
+            self.forget_load(now);
+        }
         if commit != self.log.commit {
             self.log.on_committed(now, self.base);
         }
@@ -247,6 +253,18 @@ impl Window {
             self.pipeline.raise_round_load(log_load);
             self.raise_base(now, self.pipeline.round());
         }
+    }
+
+    /// Whether the last load is over. No completion may have shown that: its proposals were lost, or their callers left.
+    fn is_quiet(&self, now: Duration) -> bool {
+        let awaits_completion = 0 < self.pipeline.in_flight() && !self.probes.is_abandoned();
+        !awaits_completion && self.pipeline.newest().sent_at + QUIET_MIN < now
+    }
+
+    fn forget_load(&mut self, now: Duration) {
+        self.pipeline.acknowledge(now, self.pipeline.newest());
+        self.throughput.end_saturation();
+        self.drain = None;
     }
 
     /// The member has not run for `lag`, as under a CPU quota. That delay is load, so it is no part of a stall.
