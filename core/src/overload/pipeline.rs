@@ -29,6 +29,8 @@ pub(super) struct Round {
     pub(super) since: Duration,
     /// The cost in flight at its start. Later proposals wait for the next sync, so they do not delay this round.
     pub(super) load: u64,
+    /// The cost of the member's writes that have arrived since.
+    pub(super) offered: u64,
 }
 
 impl Round {
@@ -68,6 +70,10 @@ impl Pipeline {
         self.round.load = self.round.load.max(load);
     }
 
+    pub(super) const fn on_offered(&mut self, cost: u64) {
+        self.round.offered = self.round.offered.saturating_add(cost);
+    }
+
     pub(super) fn shorten_round(&mut self, now: Duration, by: Duration) {
         self.round.shorten(now, by);
     }
@@ -82,7 +88,7 @@ impl Pipeline {
         let ahead = self.in_flight();
         if ahead == 0 {
             self.oldest = now;
-            self.round = Round { since: now, load: cost };
+            self.round = Round { since: now, load: cost, offered: 0 };
         }
         let position = self.newest.position + cost;
         self.newest = Slot { sent_at: now, position, ahead, ahead_since: self.oldest.max(self.last.at) };
@@ -98,7 +104,7 @@ impl Pipeline {
         let interval = now.saturating_sub(self.last.at);
         self.last = Completion { slot, at: now };
         self.oldest = slot.sent_at;
-        self.round = Round { since: now, load: self.in_flight() };
+        self.round = Round { since: now, load: self.in_flight(), offered: 0 };
         Some(interval)
     }
 }

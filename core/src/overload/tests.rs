@@ -117,7 +117,7 @@ fn cancelling_every_write_does_not_bypass_the_window() {
     let (mut queue, _) = blocked_queue();
     queue.cancel(id(0, 0));
     let passed = (50..95).filter(|now| {
-        let verdict = queue.admit(large_write(*now), Memory::Enough);
+        let verdict = queue.admit(Write { bytes: 130_000, ..large_write(*now) }, Memory::Enough);
         queue.cancel(id(0, *now));
         verdict.is_some()
     });

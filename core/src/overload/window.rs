@@ -22,9 +22,10 @@
 //! alone. It is then `Limited` by the control law, and drains again every few seconds while writes wait.
 //!
 //! One late round with a load cannot show whether the bandwidth or the base latency is the cause. The window then
-//! assumes [`BYTES_PER_SECOND_USUAL`], unless the previous round has shown less. If that is wrong, light clients wait
-//! behind the start of a flood, as they do on etcd. The opposite mistake would hold back writes that etcd serves. For
-//! the same reason, the window stays `Open` during a light round that is not late enough to be a stall yet.
+//! assumes [`BYTES_PER_SECOND_USUAL`], unless the previous round has shown less. It also assumes that no flood
+//! exceeds [`OVERLOAD_FACTOR_MAX`]. If either is wrong, light clients wait behind the start of a flood, as they do on
+//! etcd. The opposite mistake would hold back writes that etcd serves. For the same reason, the window stays `Open`
+//! during a light round that is not late enough to be a stall yet.
 //!
 //! # Invariants
 //!
@@ -61,6 +62,9 @@ const FURTHER_STALL_MARGIN: Duration = Duration::from_millis(500);
 const UNDECIDED_MAX: Duration = Duration::from_millis(200);
 /// After this long without a proposal, the load before it says nothing about the next one. A flood pauses for less.
 const QUIET_MIN: Duration = Duration::from_secs(3);
+/// In a flood, the writes that arrive during a round exceed its load by the factor of the overload. A higher factor than
+/// this is far more often a burst that meets a slow sync.
+const OVERLOAD_FACTOR_MAX: u64 = 32;
 /// The highest base latency of a fast pipeline.
 const FAST_BASE_MAX: Duration = Duration::from_millis(30);
 /// The duration of a round with less load is mostly noise, so it shows no bandwidth.
@@ -213,7 +217,9 @@ impl Window {
         let duration = now.saturating_sub(round.since);
         let is_light = round.load < scale(BYTES_PER_SECOND_MIN, duration, Duration::from_secs(1));
         let is_slower_than_expected = round.load < self.log.expected_bytes_in(duration);
-        let is_unexplained = is_light || is_slower_than_expected;
+        let is_first_late_round = self.log.base < FAST_BASE_MAX && self.pipeline.age(round.since) < ON_TIME_MAX;
+        let is_too_sudden = is_first_late_round && round.load.saturating_mul(OVERLOAD_FACTOR_MAX) < round.offered;
+        let is_unexplained = is_light || is_slower_than_expected || is_too_sudden;
         is_unexplained && (ON_TIME_MAX..STALL_MAX).contains(&duration) && self.was_idle_before(round)
     }
 
@@ -324,6 +330,11 @@ impl Window {
         }
         let capacity = scale(last.slot.position - start.position, time.min(STALL_MAX), transfer_time);
         self.pipeline.in_flight() + cost <= capacity
+    }
+
+    /// A write has arrived, whatever becomes of it.
+    pub(super) const fn on_offered(&mut self, cost: u64) {
+        self.pipeline.on_offered(cost);
     }
 
     /// A write has to wait.

@@ -159,6 +159,7 @@ impl<T> WriteQueue<T> {
     pub fn admit(&mut self, write: Write, memory: Memory) -> Option<Verdict> {
         assert!(write.timeout <= TIMEOUT_MAX);
         let now = write.arrived;
+        self.window.on_offered(OVERHEAD + write.bytes);
         if self.waiting() == 0 && self.window.state(now) == State::Open {
             self.burst = Burst::Arriving { start: self.window.progress(now) };
         }

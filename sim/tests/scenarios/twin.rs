@@ -362,6 +362,11 @@ fn burst_is_not_held_back_while_a_light_round_may_still_prove_to_be_a_slow_sync(
 }
 
 #[test]
+fn burst_is_not_held_back_by_a_larger_one_that_starts_with_a_slow_sync() {
+    assert_no_harm(&Situation::draw(70_048));
+}
+
+#[test]
 fn follower_with_a_slow_disk_keeps_up_with_a_burst_of_its_clients() {
     assert_no_harm(&Situation::draw(43_750));
 }

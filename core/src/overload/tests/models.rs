@@ -184,6 +184,19 @@ fn burst_is_not_held_back_when_the_syncs_slow_down_in_the_middle_of_it() {
 }
 
 #[test]
+fn fast_burst_is_not_held_back_if_its_first_round_could_explain_a_slow_sync() {
+    for case @ (members, fsync) in [1, 3].into_iter().flat_map(|members| [200, 250].map(|ms| (members, ms))) {
+        let arrivals = |now, _| match now {
+            3_000 => 100,
+            3_001..3_900 => 50,
+            _ => 0,
+        };
+        let model = Model::run(members, 7_000, arrivals, |now, _| Some(if now < 3_000 { 1 } else { fsync }));
+        assert_eq!(model.last_slower_than(2 * fsync + 5), None, "{case:?}");
+    }
+}
+
+#[test]
 fn writes_that_follow_a_large_first_batch_on_a_slow_disk_are_not_held_back() {
     for case @ (members, fsync) in [1, 3].into_iter().flat_map(|members| [800, 2_000].map(|ms| (members, ms))) {
         let arrivals = |now, _| match now {
