@@ -5,6 +5,11 @@
 
 use core::time::Duration;
 
+use super::throughput::scale;
+
+/// The shortest time over which a rate counts as sustained. A throttled disk serves a burst faster only for less.
+const SUSTAINED_MIN: Duration = Duration::from_millis(400);
+
 /// A proposal in flight.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Slot {
@@ -29,6 +34,8 @@ pub(super) struct Round {
     pub(super) since: Duration,
     /// The cost in flight at its start. Later proposals wait for the next sync, so they do not delay this round.
     pub(super) load: u64,
+    /// How long the member's own part of the load needs at the rate that the pipeline has just sustained.
+    pub(super) time_at_sustained_rate: Option<Duration>,
     /// The cost of the member's writes that have arrived since.
     pub(super) offered: u64,
 }
@@ -46,6 +53,9 @@ pub(super) struct Pipeline {
     /// No proposal in flight is older.
     oldest: Duration,
     round: Round,
+    /// The start of the span over which the sustained rate is measured, and the start of the next span.
+    span_start: Completion,
+    next_span_start: Completion,
 }
 
 impl Pipeline {
@@ -83,12 +93,21 @@ impl Pipeline {
         now.saturating_sub(self.oldest)
     }
 
+    fn new_round(&self, now: Duration, load: u64) -> Round {
+        let span = now.saturating_sub(self.span_start.at);
+        let bytes_per_second =
+            scale(self.last.slot.position - self.span_start.slot.position, Duration::from_secs(1), span);
+        let micros = load.saturating_mul(1_000_000).checked_div(bytes_per_second);
+        let time_at_sustained_rate = micros.filter(|_| SUSTAINED_MIN <= span).map(Duration::from_micros);
+        Round { since: now, load, time_at_sustained_rate, offered: 0 }
+    }
+
     pub(super) fn send(&mut self, now: Duration, cost: u64) -> Slot {
         assert!(0 < cost, "two proposals must not share a position");
         let ahead = self.in_flight();
         if ahead == 0 {
             self.oldest = now;
-            self.round = Round { since: now, load: cost, offered: 0 };
+            self.round = self.new_round(now, cost);
         }
         let position = self.newest.position + cost;
         self.newest = Slot { sent_at: now, position, ahead, ahead_since: self.oldest.max(self.last.at) };
@@ -102,9 +121,12 @@ impl Pipeline {
             return None;
         }
         let interval = now.saturating_sub(self.last.at);
+        if self.next_span_start.at + SUSTAINED_MIN <= self.last.at {
+            self.span_start = core::mem::replace(&mut self.next_span_start, self.last);
+        }
         self.last = Completion { slot, at: now };
         self.oldest = slot.sent_at;
-        self.round = Round { since: now, load: self.in_flight(), offered: 0 };
+        self.round = self.new_round(now, self.in_flight());
         Some(interval)
     }
 }

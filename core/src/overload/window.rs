@@ -21,11 +21,16 @@
 //! writes still pass. Otherwise they wait, and the window is `Draining` until a proposal has measured the base latency
 //! alone. It is then `Limited` by the control law, and drains again every few seconds while writes wait.
 //!
-//! One late round with a load cannot show whether the bandwidth or the base latency is the cause. The window then
-//! assumes [`BYTES_PER_SECOND_USUAL`], unless the previous round has shown less. It also assumes that no flood
-//! exceeds [`OVERLOAD_FACTOR_MAX`]. If either is wrong, light clients wait behind the start of a flood, as they do on
-//! etcd. The opposite mistake would hold back writes that etcd serves. For the same reason, the window stays `Open`
-//! during a light round that is not late enough to be a stall yet.
+//! One late round with a load cannot show whether the bandwidth or the base latency is the cause. If the window wrongly
+//! assumes a stall, light clients wait behind the start of a flood, as they do on etcd. The opposite mistake holds back
+//! writes that etcd serves. So a late round counts as a stall in any of these cases:
+//!
+//! - It is slower than [`BYTES_PER_SECOND_USUAL`], and than the previous round.
+//! - Far more arrives behind it than in any flood that the window can handle ([`OVERLOAD_FACTOR_MAX`]).
+//! - The pipeline has just sustained the same load at a much lower latency.
+//! - The next round carries far more, and takes no longer. The writes have then waited for one round.
+//!
+//! For the same reason, the window stays `Open` during a light round that is not late enough to be a stall yet.
 //!
 //! # Invariants
 //!
@@ -39,6 +44,7 @@ use core::time::Duration;
 use super::pipeline::{Pipeline, Round, Slot};
 use super::probes::Probes;
 use super::throughput::{SMOOTHING, Saturation, Throughput, scale};
+use super::writes::LogLoad;
 use crate::mutants::mutated;
 
 /// What a flood may add to the latency of other clients.
@@ -62,8 +68,8 @@ const FURTHER_STALL_MARGIN: Duration = Duration::from_millis(500);
 const UNDECIDED_MAX: Duration = Duration::from_millis(200);
 /// After this long without a proposal, the load before it says nothing about the next one. A flood pauses for less.
 const QUIET_MIN: Duration = Duration::from_secs(3);
-/// In a flood, the writes that arrive during a round exceed its load by the factor of the overload. A higher factor than
-/// this is far more often a burst that meets a slow sync.
+/// In a flood, the writes that arrive during a round exceed its load by the factor of the overload. A higher factor
+/// than this is far more often a burst that meets a slow sync.
 const OVERLOAD_FACTOR_MAX: u64 = 32;
 /// The highest base latency of a fast pipeline.
 const FAST_BASE_MAX: Duration = Duration::from_millis(30);
@@ -108,6 +114,33 @@ struct Drain {
     unconfirmed_base: Option<Duration>,
 }
 
+/// A round of the Raft log that a commit has ended.
+#[derive(Clone, Copy, Debug, Default)]
+struct EndedRound {
+    /// At most [`LogLoad::KNOWN_MAX`].
+    load: u64,
+    committed_entries: u64,
+    duration: Duration,
+    /// The part of the duration that exceeded the base latency.
+    transfer_time: Duration,
+}
+
+impl EndedRound {
+    /// The transfer time of another load, at the same bandwidth.
+    fn time_for(self, load: u64) -> Duration {
+        let micros = (self.transfer_time.as_micros() as u64).saturating_mul(load.min(LogLoad::KNOWN_MAX));
+        Duration::from_micros(micros.checked_div(self.load).unwrap_or(0))
+    }
+
+    /// Whether this round has carried far more than the slow one before it, in about the same time. Load is then not
+    /// the cause of either. Shorter rounds can look like that if a throttled disk serves in time slices.
+    fn disproves_load(self, previous: Self) -> bool {
+        let is_heavier = 2 * previous.committed_entries < self.committed_entries && previous.load < self.load;
+        let is_as_long = self.duration.abs_diff(previous.duration) < previous.duration / 4;
+        is_heavier && is_as_long && (UNDECIDED_MAX..STALL_MAX).contains(&previous.duration)
+    }
+}
+
 /// What the window has seen of the Raft log.
 #[derive(Debug, Default)]
 struct LogView {
@@ -118,12 +151,17 @@ struct LogView {
     base: Duration,
     /// The bandwidth that the previous round has shown, if any.
     bytes_per_second: Option<u64>,
+    previous: EndedRound,
 }
 
 impl LogView {
     /// Ends the round.
-    fn on_committed(&mut self, now: Duration, base: Duration) {
-        let transfer_time = now.saturating_sub(self.round.since + base);
+    fn on_committed(&mut self, now: Duration, commit: u64, base: Duration) {
+        let duration = now.saturating_sub(self.round.since);
+        let transfer_time = duration.saturating_sub(base);
+        let load = self.round.load.min(LogLoad::KNOWN_MAX);
+        let committed_entries = commit.saturating_sub(self.commit);
+        self.previous = EndedRound { load, committed_entries, duration, transfer_time };
         let is_measurable = MEASURABLE_LOAD_MIN <= self.round.load;
         self.bytes_per_second = is_measurable.then(|| scale(self.round.load, Duration::from_secs(1), transfer_time));
         self.committed_at = now;
@@ -149,6 +187,10 @@ pub(super) struct Window {
     drain: Option<Drain>,
     drained_at: Option<Duration>,
     applied_at: Duration,
+    /// How many writes waited then.
+    waiting_at_completion: u64,
+    /// After a stall that was recognized late, the writes that it has held back pass until then.
+    stalled_until: Duration,
 }
 
 impl Window {
@@ -189,7 +231,7 @@ impl Window {
         let makes_progress = self.time_without_progress(now) < STALL_MAX;
         let is_on_time = makes_progress && self.pipeline.age(now) < self.on_time_latency_max();
         let is_on_time = is_on_time || self.may_become_stall(now, round);
-        if self.is_stall(now, round) {
+        if self.is_stall(now, round) || now < self.stalled_until {
             State::Stalled
         } else if self.drain.is_some() {
             State::Draining
@@ -219,8 +261,20 @@ impl Window {
         let is_slower_than_expected = round.load < self.log.expected_bytes_in(duration);
         let is_first_late_round = self.log.base < FAST_BASE_MAX && self.pipeline.age(round.since) < ON_TIME_MAX;
         let is_too_sudden = is_first_late_round && round.load.saturating_mul(OVERLOAD_FACTOR_MAX) < round.offered;
-        let is_unexplained = is_light || is_slower_than_expected || is_too_sudden;
-        is_unexplained && (ON_TIME_MAX..STALL_MAX).contains(&duration) && self.was_idle_before(round)
+        let is_unexplained = (is_light || is_slower_than_expected || is_too_sudden) && self.was_idle_before(round);
+        (ON_TIME_MAX..STALL_MAX).contains(&duration) && (is_unexplained || self.has_slowed_down(round, duration))
+    }
+
+    /// Whether the pipeline has just carried the same load much faster, so that the load is not what has changed.
+    fn has_slowed_down(&self, round: Round, duration: Duration) -> bool {
+        let Some(time) = round.time_at_sustained_rate else { return false };
+        let usual = time.max(self.log.base);
+        let is_much_slower = usual + usual / 2 + FIRST_STALL_MARGIN < duration;
+        let began_on_time = self.pipeline.age(round.since) < ON_TIME_MAX + BASE_FACTOR * self.log.base;
+        // After a loss of bandwidth, the rounds grow one after another, so the previous one explains this one.
+        let is_explained = round.load == LogLoad::HEAVY.0 || duration <= 2 * self.log.previous.time_for(round.load);
+        let kept_up = self.waiting_at_completion == 0 && self.throughput.saturation() < Saturation::Confirmed;
+        is_much_slower && began_on_time && kept_up && !is_explained
     }
 
     /// Whether a round that began on time is so light that it will soon either end or prove to be a stall. Holding
@@ -243,7 +297,7 @@ impl Window {
             self.forget_load(now);
         }
         if commit != self.log.commit {
-            self.log.on_committed(now, self.base);
+            self.on_committed(now, commit);
         }
         if commit != self.log.commit || self.log.round.load == 0 {
             self.log.round.since = now;
@@ -261,7 +315,20 @@ impl Window {
         }
     }
 
-    /// Whether the last load is over. No completion may have shown that: its proposals were lost, or their callers left.
+    /// Ends the first drain early if the log shows that it began with a stall.
+    fn on_committed(&mut self, now: Duration, commit: u64) {
+        let earlier = self.log.previous;
+        let waited_for_apply = self.log.round.load == LogLoad::HEAVY.0;
+        self.log.on_committed(now, commit, self.base);
+        let is_first_drain = self.drain.is_some() && self.is_unsaturated();
+        if is_first_drain && !waited_for_apply && self.log.previous.disproves_load(earlier) {
+            self.base = self.base.max(earlier.duration.min(self.log.previous.duration));
+            self.drain = None;
+            self.stalled_until = now + ON_TIME_MAX;
+        }
+    }
+
+    /// Whether the last load is over. No completion shows that if its proposals were lost, or their callers left.
     fn is_quiet(&self, now: Duration) -> bool {
         let awaits_completion = 0 < self.pipeline.in_flight() && !self.probes.is_abandoned();
         !awaits_completion && self.pipeline.newest().sent_at + QUIET_MIN < now
@@ -408,6 +475,7 @@ impl Window {
             }
             _ => {}
         }
+        self.waiting_at_completion = waiting;
         assert!(self.base <= latency, "no proposal is faster than the base latency");
 
         if self.drain.is_none() {

@@ -64,6 +64,8 @@ impl LogLoad {
     const MANY_ENTRIES: Self = Self(u64::MAX - 1);
     /// More entries explain the longest stall, so their bytes need not be counted.
     const ENTRIES_MAX: u64 = 1_024;
+    /// To compare two loads, a higher one counts as this, because its size may not be known.
+    pub(super) const KNOWN_MAX: u64 = 2 * Self::ENTRIES_MAX * OVERHEAD;
 
     #[must_use]
     pub fn of(entries: u64, bytes: impl FnOnce() -> u64) -> Self {

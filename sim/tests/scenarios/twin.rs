@@ -367,6 +367,13 @@ fn burst_is_not_held_back_by_a_larger_one_that_starts_with_a_slow_sync() {
 }
 
 #[test]
+fn steady_large_writes_are_not_shed_when_the_syncs_slow_down_in_two_steps() {
+    let spells = [spell(900, 600, slow_disks(50)), spell(1_500, 2_500, slow_disks(300))];
+    let writer = client(GO, Some(0), Work::Writes { per_second: 160, value_bytes: 50_000 });
+    assert_no_harm(&three_members(4_000, &spells, &[Client { deadline_millis: Some(1_000), ..writer }]));
+}
+
+#[test]
 fn follower_with_a_slow_disk_keeps_up_with_a_burst_of_its_clients() {
     assert_no_harm(&Situation::draw(43_750));
 }

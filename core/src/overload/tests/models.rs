@@ -209,6 +209,36 @@ fn writes_that_follow_a_large_first_batch_on_a_slow_disk_are_not_held_back() {
     }
 }
 
+/// The second slowdown of the syncs, and a timeout within which a write can wait for two of them.
+const TWO_STEPS: [(u64, u64, u64); 4] = [(50, 350, 1_000), (100, 450, 1_000), (100, 700, 2_000), (300, 900, 2_000)];
+
+/// Runs a steady load from 1 to 9 s, with syncs that take `first` from 0.5 s on, and `second` from `second_at` on.
+fn failures_in_two_steps(members: usize, per_second: u64, steps: (u64, u64, u64), second_at: u64) -> u64 {
+    let (first, second, timeout) = steps;
+    let arrivals = |now, _| if (1_000..9_000).contains(&now) { rate(now, per_second) } else { 0 };
+    let sync = |now, _| match now {
+        0..500 => Some(1),
+        _ if now < second_at => Some(first),
+        _ => Some(second),
+    };
+    Model::run(members, timeout, arrivals, sync).failed.len() as u64
+}
+
+#[test]
+fn steady_load_is_not_held_back_when_slow_syncs_slow_down_further() {
+    for case @ (members, per_second) in [(1, 1_500), (1, 4_000), (3, 1_500), (3, 4_000)] {
+        let failures = TWO_STEPS.map(|steps| failures_in_two_steps(members, per_second, steps, 3_030));
+        assert_eq!(failures, [0; 4], "{case:?}");
+    }
+}
+
+/// This looks like the start of a flood, until a second round has ended.
+#[test]
+fn load_that_has_just_begun_recovers_soon_when_slow_syncs_slow_down_further() {
+    let failures = TWO_STEPS.map(|steps| failures_in_two_steps(3, 1_500, steps, 1_200));
+    assert!(failures.iter().all(|count| *count < 1_500 * 3 / 2), "{failures:?}");
+}
+
 #[test]
 fn steady_heavy_load_is_not_held_back_when_the_syncs_slow_down() {
     let model = Model::run(1, 7_000, |_, _| 20, |now, _| Some(if now < 3_000 { 1 } else { 500 }));
