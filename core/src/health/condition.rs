@@ -16,7 +16,8 @@ use super::streak::{Stall, Streak};
 use super::{Apply, Cause, Service, Vitals};
 use crate::ids::Index;
 
-/// Half of the leader's window of appends. At the whole, a follower stops receiving.
+/// Half of the smallest window of appends that a leader may have, which is etcd's. At the whole, a follower stops
+/// receiving.
 const UNSYNCED_ENTRIES_MAX: u64 = 256;
 /// Election timeouts for which a verdict outlasts the peers' evidence. That covers catching up with a new leader.
 pub(super) const HOLD: u32 = 5;

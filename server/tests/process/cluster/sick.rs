@@ -62,7 +62,7 @@ pub(super) fn delay(node: &Node, wal_millis: u64, store_millis: u64) {
     std::fs::write(node.test_dir.directory.join("slowdisk.delays"), format!("{wal_millis} {store_millis}")).unwrap();
 }
 
-/// Writes so many entries that a follower with a hung WAL is about to stop receiving.
+/// Writes so many entries that a follower with a hung WAL sends its clients away.
 pub(super) async fn fill_window_of_appends(leader: &Node) {
     for _ in 0..300 {
         leader.put("filler", "").await;

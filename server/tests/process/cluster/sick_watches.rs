@@ -9,7 +9,8 @@ use pb::watch_client::WatchClient;
 use pb::watch_request::RequestUnion;
 
 use super::Cluster;
-use super::sick::{HANG_MILLIS, REFUSAL, as_go_client, delay, fill_window_of_appends, start_prepared};
+use super::sick::{HANG_MILLIS, REFUSAL, as_go_client, delay, start_prepared};
+use super::snapshot::overflow_window_of_appends;
 
 const NO_LEADER: &str = "etcdserver: no leader";
 const QUIET: i64 = 1;
@@ -41,9 +42,7 @@ async fn only_watchers_that_have_all_events_are_notified_before_their_stream_end
         last_large = sick.put("large", &"x".repeat(1_000_000)).await;
     }
     delay(sick, HANG_MILLIS, 0);
-    for _ in 0..3 {
-        fill_window_of_appends(leader).await;
-    }
+    overflow_window_of_appends(|| leader.put("filler", "")).await;
     sick.test_dir.wait_for_metric("\netcd_debugging_mvcc_watcher_total 0\n").await;
 
     let mut notified = BTreeMap::new();

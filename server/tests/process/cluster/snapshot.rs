@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use detcd_io::peer::limits::IN_FLIGHT_MESSAGES_MAX;
 use detcd_proto::etcdserverpb as pb;
 use nix::sys::signal::Signal;
 use pb::watch_request::RequestUnion;
@@ -19,7 +20,7 @@ use tonic::{Code, Request, Streaming};
 use super::{Cluster, Node, TIMEOUT};
 use crate::member::free_port;
 
-/// More entries than a leader sends to an unresponsive follower.
+/// More entries than the leaders of these tests keep for a follower that is down.
 const MISSED: i64 = 700;
 /// Two stream types, in both directions, with two peers.
 const STREAMS: usize = 8;
@@ -67,14 +68,23 @@ async fn pause(node: &Node) {
     node.pause();
 }
 
+/// Calls `write` more often than a leader sends appends to a follower that acknowledges none. The writes must go to the
+/// leader, because it sends forwarded ones in batches. Returns the highest result.
+pub(super) async fn overflow_window_of_appends<F: Future<Output = i64>>(write: impl Fn() -> F) -> i64 {
+    let writes = (0..IN_FLIGHT_MESSAGES_MAX + 200).map(|_| write());
+    let mut highest = 0;
+    let mut results = futures_util::StreamExt::buffer_unordered(tokio_stream::iter(writes), 16);
+    while let Some(result) = results.next().await {
+        highest = highest.max(result);
+    }
+    highest
+}
+
 /// Pauses a member and writes until the others have compacted the entries it needs. Returns the last revision.
 pub(super) async fn make_lag(cluster: &Cluster, lagging: usize) -> i64 {
+    let leader = &cluster.nodes[cluster.leader().await];
     pause(&cluster.nodes[lagging]).await;
-    let mut revision = 0;
-    for number in 0..MISSED {
-        revision = cluster.nodes[(lagging + 1) % 3].put("k", &number.to_string()).await;
-    }
-    revision
+    overflow_window_of_appends(|| leader.put("k", "missed")).await
 }
 
 /// A cluster in which one follower serves a watcher and a reader.
@@ -218,8 +228,8 @@ fn with_token<T>(token: &str, message: T) -> Request<T> {
 async fn stream_whose_token_is_lost_in_snapshot_install_gets_unavailable() {
     let cluster = Cluster::start_with_flags(3, &["--snapshot-catchup-entries=5", "--bcrypt-cost=4"]).await;
     let lagging = cluster.follower().await;
-    let (node, other) = (&cluster.nodes[lagging], &cluster.nodes[(lagging + 1) % 3]);
-    let mut auth = pb::auth_client::AuthClient::new(other.channel.clone());
+    let (node, leader) = (&cluster.nodes[lagging], &cluster.nodes[cluster.leader().await]);
+    let mut auth = pb::auth_client::AuthClient::new(leader.channel.clone());
     let root = || "root".to_owned();
     auth.user_add(pb::AuthUserAddRequest { name: root(), password: root(), ..Default::default() }).await.unwrap();
     auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: root(), role: root() }).await.unwrap();
@@ -233,9 +243,11 @@ async fn stream_whose_token_is_lost_in_snapshot_install_gets_unavailable() {
     assert!(!next_response(&mut stream).await.canceled);
 
     pause(node).await;
-    for _ in 0..MISSED {
-        other.kv().put(with_token(&token, pb::PutRequest { key: "other".into(), ..Default::default() })).await.unwrap();
-    }
+    overflow_window_of_appends(|| async {
+        let put = with_token(&token, pb::PutRequest { key: "other".into(), ..Default::default() });
+        leader.kv().put(put).await.unwrap().into_inner().header.unwrap().revision
+    })
+    .await;
     auth.role_add(with_token(&token, pb::AuthRoleAddRequest { name: "new".to_owned() })).await.unwrap();
     node.signal(Signal::SIGCONT);
     node.test_dir.wait_for_log("applied snapshot").await;
