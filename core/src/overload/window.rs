@@ -169,10 +169,8 @@ impl LogView {
 
     /// The cost that a round of this duration is expected to complete. A measurement is halved, because it varies.
     fn expected_bytes_in(&self, duration: Duration) -> u64 {
-        let is_first = self.base < FAST_BASE_MAX;
-        let margin = if is_first { FIRST_STALL_MARGIN } else { self.base.max(FURTHER_STALL_MARGIN) };
         let measured = self.bytes_per_second.map_or(u64::MAX, |rate| rate / 2);
-        scale(measured.min(BYTES_PER_SECOND_USUAL), duration.saturating_sub(margin), Duration::from_secs(1))
+        scale(measured.min(BYTES_PER_SECOND_USUAL), duration, Duration::from_secs(1))
     }
 }
 
@@ -258,8 +256,9 @@ impl Window {
         }
         let duration = now.saturating_sub(round.since);
         let is_light = round.load < scale(BYTES_PER_SECOND_MIN, duration, Duration::from_secs(1));
-        let is_slower_than_expected = round.load < self.log.expected_bytes_in(duration);
-        let is_first_late_round = self.log.base < FAST_BASE_MAX && self.pipeline.age(round.since) < ON_TIME_MAX;
+        let is_first_late_round = self.log.base < FAST_BASE_MAX && self.began_on_time(round);
+        let margin = if is_first_late_round { FIRST_STALL_MARGIN } else { self.log.base.max(FURTHER_STALL_MARGIN) };
+        let is_slower_than_expected = round.load < self.log.expected_bytes_in(duration.saturating_sub(margin));
         let is_too_sudden = is_first_late_round && round.load.saturating_mul(OVERLOAD_FACTOR_MAX) < round.offered;
         let is_unexplained = (is_light || is_slower_than_expected || is_too_sudden) && self.was_idle_before(round);
         (ON_TIME_MAX..STALL_MAX).contains(&duration) && (is_unexplained || self.has_slowed_down(round, duration))
@@ -270,19 +269,22 @@ impl Window {
         let Some(time) = round.time_at_sustained_rate else { return false };
         let usual = time.max(self.log.base);
         let is_much_slower = usual + usual / 2 + FIRST_STALL_MARGIN < duration;
-        let began_on_time = self.pipeline.age(round.since) < ON_TIME_MAX + BASE_FACTOR * self.log.base;
         // After a loss of bandwidth, the rounds grow one after another, so the previous one explains this one.
         let is_explained = round.load == LogLoad::HEAVY.0 || duration <= 2 * self.log.previous.time_for(round.load);
         let kept_up = self.waiting_at_completion == 0 && self.throughput.saturation() < Saturation::Confirmed;
-        is_much_slower && began_on_time && kept_up && !is_explained
+        is_much_slower && self.began_on_time(round) && kept_up && !is_explained
     }
 
     /// Whether a round that began on time is so light that it will soon either end or prove to be a stall. Holding
     /// writes back until then would only reorder them, or make them miss a sync.
     fn may_become_stall(&self, now: Duration, round: Round) -> bool {
-        let began_on_time = self.pipeline.age(round.since) < self.on_time_latency_max();
         let decided_at = round.since + UNDECIDED_MAX;
-        began_on_time && now < decided_at && self.is_stall(decided_at, round)
+        self.began_on_time(round) && now < decided_at && self.is_stall(decided_at, round)
+    }
+
+    /// Whether no proposal was late when the round began, by the base latency of that time.
+    fn began_on_time(&self, round: Round) -> bool {
+        self.pipeline.in_flight() == 0 || self.pipeline.age(round.since) < ON_TIME_MAX + BASE_FACTOR * self.log.base
     }
 
     /// After a heavy load, a throttled disk delays a light round too.
