@@ -23,6 +23,7 @@
 use core::net::SocketAddr;
 use core::time::Duration;
 
+mod allowance;
 pub mod backlog;
 mod burst;
 mod connections;

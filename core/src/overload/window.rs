@@ -9,10 +9,10 @@
 //! # The model
 //!
 //! A proposal takes `base + ahead / bandwidth`. The *base latency* is that of a nearly empty pipeline, and `ahead` is
-//! the cost in flight before it. Only the second term is load. The control law keeps it at [`QUEUEING_MAX`]:
+//! the cost in flight before it. Only the second term is load. The control law keeps it at the [`Allowance`]:
 //!
 //! ```text
-//! target = QUEUEING_MAX + BASE_FACTOR * base
+//! target = allowance + BASE_FACTOR * base
 //! window = throughput * target
 //! ```
 //!
@@ -41,26 +41,25 @@
 
 use core::time::Duration;
 
+use super::allowance::{Allowance, QUEUEING_MIN};
 use super::pipeline::{Pipeline, Round, Slot};
 use super::probes::Probes;
 use super::throughput::{SMOOTHING, Saturation, Throughput, scale};
 use super::writes::LogLoad;
 use crate::mutants::mutated;
 
-/// What a flood may add to the latency of other clients.
-const QUEUEING_MAX: Duration = Duration::from_millis(150);
 /// With no more queueing, the window is open. An overload adds several times as much before it shows.
-const ON_TIME_MAX: Duration = QUEUEING_MAX.checked_div(3).unwrap();
+const ON_TIME_MAX: Duration = QUEUEING_MIN.checked_div(3).unwrap();
 /// Under group commit, a proposal also waits for the syncs in progress on the leader and on a follower.
 const BASE_FACTOR: u32 = 3;
 /// The smallest window.
 const SIZE_MIN: u64 = 32 << 10;
 /// The slowest pipeline that can keep the target with the smallest window. A round that takes longer is stalled.
-const BYTES_PER_SECOND_MIN: u64 = SIZE_MIN * 1_000 / QUEUEING_MAX.as_millis() as u64;
+const BYTES_PER_SECOND_MIN: u64 = SIZE_MIN * 1_000 / QUEUEING_MIN.as_millis() as u64;
 /// Almost every pipeline is faster than this, which is about a thousand small writes per second.
 const BYTES_PER_SECOND_USUAL: u64 = 1 << 20;
 /// How much longer than its load explains a round must take to be a stall, on a pipeline that was fast until then.
-const FIRST_STALL_MARGIN: Duration = QUEUEING_MAX.checked_div(2).unwrap();
+const FIRST_STALL_MARGIN: Duration = QUEUEING_MIN.checked_div(2).unwrap();
 /// The same for any other round. Those of a flood on a slow pipeline would otherwise raise the base latency in turn.
 const FURTHER_STALL_MARGIN: Duration = Duration::from_millis(500);
 /// The window stays open for this long while a light round is late. If the round turns out to be load, a flood of eight
@@ -182,6 +181,7 @@ pub(super) struct Window {
     log: LogView,
     throughput: Throughput,
     probes: Probes,
+    allowance: Allowance,
     drain: Option<Drain>,
     drained_at: Option<Duration>,
     applied_at: Duration,
@@ -192,8 +192,9 @@ pub(super) struct Window {
 }
 
 impl Window {
+    /// The target with the smallest allowance. It also sets the intervals of probes, drains and measurements.
     pub(super) fn target(&self) -> Duration {
-        QUEUEING_MAX + self.unloaded_latency_max()
+        QUEUEING_MIN + self.unloaded_latency_max()
     }
 
     fn unloaded_latency_max(&self) -> Duration {
@@ -402,8 +403,13 @@ impl Window {
     }
 
     /// A write has arrived, whatever becomes of it.
-    pub(super) const fn on_offered(&mut self, cost: u64) {
+    pub(super) fn on_offered(&mut self, now: Duration, cost: u64, timeout: Duration) {
         self.pipeline.on_offered(cost);
+        self.allowance.on_write(now, timeout);
+    }
+
+    pub(super) fn on_rejected(&mut self, now: Duration) {
+        self.allowance.on_rejected(now);
     }
 
     /// A write has to wait.
@@ -513,15 +519,18 @@ impl Window {
     }
 
     /// Applies the control law, with the higher of two estimates of the throughput: the average, and the rate at which
-    /// the proposals ahead of `slot` have completed.
+    /// the proposals ahead of `slot` have completed. The average gets the smallest allowance, because it is too high
+    /// for a while after a loss of bandwidth.
     fn resize(&mut self, now: Duration, slot: Slot) {
+        let unloaded = self.unloaded_latency_max();
+        let target = self.allowance.queueing(now, unloaded) + unloaded;
         let by_average = self.throughput.bytes_in(self.target());
-        let by_sample = scale(slot.ahead, self.target(), now.saturating_sub(slot.ahead_since));
+        let by_sample = scale(slot.ahead, target, now.saturating_sub(slot.ahead_since));
         self.size = by_average.max(by_sample.min(GROWTH_MAX * slot.ahead)) + INCREMENT;
         // One burst of a throttled disk would multiply the window. With long round trips, it gets more time to grow.
         let capped_from = if self.base < ON_TIME_MAX { Saturation::Suspected } else { Saturation::Confirmed };
         if capped_from <= self.throughput.saturation() {
-            self.size = self.size.min(2 * by_average);
+            self.size = self.size.min(2 * self.throughput.bytes_in(target));
         }
     }
 }

@@ -161,7 +161,7 @@ impl<T> WriteQueue<T> {
     pub fn admit(&mut self, write: Write, memory: Memory) -> Option<Verdict> {
         assert!(write.timeout <= TIMEOUT_MAX);
         let now = write.arrived;
-        self.window.on_offered(OVERHEAD + write.bytes);
+        self.window.on_offered(now, OVERHEAD + write.bytes, write.timeout);
         if self.waiting() == 0 && self.window.state(now) == State::Open {
             self.burst = Burst::Arriving { start: self.window.progress(now) };
         }
@@ -371,6 +371,7 @@ impl<T> WriteQueue<T> {
 
     fn on_shed(&mut self, now: Duration, connection: SocketAddr) {
         self.connections.on_shed(now, connection);
+        self.window.on_rejected(now);
         self.burst = Burst::None;
     }
 
