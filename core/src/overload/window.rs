@@ -111,6 +111,8 @@ struct Drain {
     from: u64,
     /// A base latency that was too high to believe after one sample.
     unconfirmed_base: Option<Duration>,
+    /// Whether the whole log had little load during such a sample.
+    was_slow_without_load: bool,
 }
 
 /// A round of the Raft log that a commit has ended.
@@ -417,7 +419,7 @@ impl Window {
         let is_due = self.drained_at.is_none_or(|at| at + self.drain_interval(self.target()) <= now);
         if is_due && self.drain.is_none() {
             let from = self.pipeline.last_completion().slot.position;
-            self.drain = Some(Drain { since: now, from, unconfirmed_base: None });
+            self.drain = Some(Drain { since: now, from, unconfirmed_base: None, was_slow_without_load: false });
         }
     }
 
@@ -471,7 +473,9 @@ impl Window {
         let was_alone = slot.ahead == 0 && self.pipeline.in_flight() == 0;
         let shows_base = self.is_stall(now, round) || was_alone && self.was_idle_before(round);
         match self.drain {
-            Some(drain) if drain.since <= slot.sent_at && had_little_ahead => self.on_drained(now, drain, latency),
+            Some(drain) if drain.since <= slot.sent_at && had_little_ahead => {
+                self.on_drained(now, drain, latency, round)
+            }
             _ if shows_base && self.usual_base_max() < round_time => {
                 self.base = round_time;
                 self.drain = None;
@@ -493,14 +497,18 @@ impl Window {
     }
 
     /// Takes the latency of a proposal that was sent into a drained pipeline.
-    fn on_drained(&mut self, now: Duration, drain: Drain, latency: Duration) {
+    fn on_drained(&mut self, now: Duration, drain: Drain, latency: Duration, round: Round) {
         let base = latency.min(drain.unconfirmed_base.unwrap_or(latency));
         let last = self.pipeline.last_completion();
         let has_risen = self.usual_base_max() < base;
         // A single stall or another member's backlog looks the same, and a larger window would add to either. So keep
         // draining until the other members have drained too. From then on, they drain at the same times.
-        if has_risen && !self.is_unsaturated() && now < drain.since + self.drain_interval(base) {
-            self.drain = Some(Drain { unconfirmed_base: Some(base), ..drain });
+        // Two slow rounds in which the whole log had little load are neither a stall nor a backlog.
+        let had_little_load = round.load < self.throughput.bytes_in(now.saturating_sub(round.since)) / 2;
+        let is_confirmed = had_little_load && drain.was_slow_without_load;
+        if has_risen && !self.is_unsaturated() && !is_confirmed && now < drain.since + self.drain_interval(base) {
+            let was_slow_without_load = drain.was_slow_without_load || had_little_load;
+            self.drain = Some(Drain { unconfirmed_base: Some(base), was_slow_without_load, ..drain });
             return;
         }
         self.drain = None;

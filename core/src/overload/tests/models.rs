@@ -274,6 +274,61 @@ fn closed_loop_and_burst_see_no_rejection() {
     }
 }
 
+/// The highest latency of [`Model::run`] if every write were proposed on arrival, as on etcd.
+fn highest_latency_without_a_queue(arrivals: impl Fn(u64, u64) -> u64, sync: impl Fn(u64, u64) -> Option<u64>) -> u64 {
+    // Both hold the times of arrival.
+    let (mut batch, mut next_batch) = (Vec::new(), Vec::new());
+    let (mut synced_at, mut highest) = (0, 0);
+    for now in 0..END {
+        let count = arrivals(now, (batch.len() + next_batch.len()) as u64);
+        next_batch.extend((0..count).map(|_| now));
+        if synced_at <= now {
+            highest = highest.max(batch.first().map_or(0, |arrived| now - arrived));
+            batch = core::mem::take(&mut next_batch);
+            if !batch.is_empty() {
+                synced_at = now + sync(now, batch.len() as u64).expect("no batch is lost");
+            }
+        }
+    }
+    highest
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Load {
+    Workers(u64),
+    PerSecond(u64),
+}
+
+/// The disk carries 3,000 writes per second, so each load uses all or most of its bandwidth.
+#[test]
+fn load_that_the_disk_can_carry_fails_no_write_within_three_times_its_latency_without_a_queue() {
+    // From each time on, the fixed part of a sync takes this long.
+    let slowdowns: [&[(u64, u64)]; 6] = [
+        &[],
+        &[(2_300, 50)],
+        &[(2_782, 700)],
+        &[(1_452, 200), (5_253, 10)],
+        &[(2_261, 350), (2_319, 50)],
+        &[(1_292, 10), (1_981, 100), (5_465, 350)],
+    ];
+    for members in [1, 3] {
+        for load in [Load::Workers(1_000), Load::Workers(2_000), Load::PerSecond(2_500)] {
+            for steps in slowdowns {
+                let arrivals = |now, open| match load {
+                    _ if !(1_000..9_000).contains(&now) => 0,
+                    Load::Workers(workers) => workers.saturating_sub(open).min(8),
+                    Load::PerSecond(per_second) => rate(now, per_second),
+                };
+                let fsync = |now| steps.iter().rfind(|(start, _)| *start <= now).map_or(1, |(_, fsync)| *fsync);
+                let sync = |now, size| Some(fsync(now) + size / 3);
+                let timeout = 3 * highest_latency_without_a_queue(arrivals, sync);
+                let failures = Model::run(members, timeout, arrivals, sync).failed.len();
+                assert_eq!(failures, 0, "{load:?} on {members} with {steps:?} and a timeout of {timeout} ms");
+            }
+        }
+    }
+}
+
 #[test]
 fn burst_is_served_for_as_long_as_its_deadline_allows() {
     let arrivals = |now, _| if (3_000..9_000).contains(&now) { 3 } else { 0 };
