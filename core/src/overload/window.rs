@@ -28,7 +28,6 @@
 //! - It is slower than [`BYTES_PER_SECOND_USUAL`], and than the previous round.
 //! - Far more arrives behind it than in any flood that the window can handle ([`OVERLOAD_FACTOR_MAX`]).
 //! - The pipeline has just sustained the same load at a much lower latency.
-//! - The next round carries far more, and takes no longer. The writes have then waited for one round.
 //!
 //! For the same reason, the window stays `Open` during a light round that is not late enough to be a stall yet.
 //!
@@ -120,9 +119,7 @@ struct Drain {
 struct EndedRound {
     /// At most [`LogLoad::KNOWN_MAX`].
     load: u64,
-    committed_entries: u64,
-    duration: Duration,
-    /// The part of the duration that exceeded the base latency.
+    /// The part of its duration that exceeded the base latency.
     transfer_time: Duration,
 }
 
@@ -131,14 +128,6 @@ impl EndedRound {
     fn time_for(self, load: u64) -> Duration {
         let micros = (self.transfer_time.as_micros() as u64).saturating_mul(load.min(LogLoad::KNOWN_MAX));
         Duration::from_micros(micros.checked_div(self.load).unwrap_or(0))
-    }
-
-    /// Whether this round has carried far more than the slow one before it, in about the same time. Load is then not
-    /// the cause of either. Shorter rounds can look like that if a throttled disk serves in time slices.
-    fn disproves_load(self, previous: Self) -> bool {
-        let is_heavier = 2 * previous.committed_entries < self.committed_entries && previous.load < self.load;
-        let is_as_long = self.duration.abs_diff(previous.duration) < previous.duration / 4;
-        is_heavier && is_as_long && (UNDECIDED_MAX..STALL_MAX).contains(&previous.duration)
     }
 }
 
@@ -157,12 +146,9 @@ struct LogView {
 
 impl LogView {
     /// Ends the round.
-    fn on_committed(&mut self, now: Duration, commit: u64, base: Duration) {
-        let duration = now.saturating_sub(self.round.since);
-        let transfer_time = duration.saturating_sub(base);
-        let load = self.round.load.min(LogLoad::KNOWN_MAX);
-        let committed_entries = commit.saturating_sub(self.commit);
-        self.previous = EndedRound { load, committed_entries, duration, transfer_time };
+    fn on_committed(&mut self, now: Duration, base: Duration) {
+        let transfer_time = now.saturating_sub(self.round.since + base);
+        self.previous = EndedRound { load: self.round.load.min(LogLoad::KNOWN_MAX), transfer_time };
         let is_measurable = MEASURABLE_LOAD_MIN <= self.round.load;
         self.bytes_per_second = is_measurable.then(|| scale(self.round.load, Duration::from_secs(1), transfer_time));
         self.committed_at = now;
@@ -189,8 +175,6 @@ pub(super) struct Window {
     applied_at: Duration,
     /// How many writes waited then.
     waiting_at_completion: u64,
-    /// After a stall that was recognized late, the writes that it has held back pass until then.
-    stalled_until: Duration,
 }
 
 impl Window {
@@ -232,7 +216,7 @@ impl Window {
         let makes_progress = self.time_without_progress(now) < STALL_MAX;
         let is_on_time = makes_progress && self.pipeline.age(now) < self.on_time_latency_max();
         let is_on_time = is_on_time || self.may_become_stall(now, round);
-        if self.is_stall(now, round) || now < self.stalled_until {
+        if self.is_stall(now, round) {
             State::Stalled
         } else if self.drain.is_some() {
             State::Draining
@@ -302,7 +286,7 @@ impl Window {
             self.forget_load(now);
         }
         if commit != self.log.commit {
-            self.on_committed(now, commit);
+            self.log.on_committed(now, self.base);
         }
         if commit != self.log.commit || self.log.round.load == 0 {
             self.log.round.since = now;
@@ -317,19 +301,6 @@ impl Window {
         if 0 < self.pipeline.in_flight() && self.pipeline.round().since + ON_TIME_MAX <= now {
             self.pipeline.raise_round_load(log_load);
             self.raise_base(now, self.pipeline.round());
-        }
-    }
-
-    /// Ends the first drain early if the log shows that it began with a stall.
-    fn on_committed(&mut self, now: Duration, commit: u64) {
-        let earlier = self.log.previous;
-        let waited_for_apply = self.log.round.load == LogLoad::HEAVY.0;
-        self.log.on_committed(now, commit, self.base);
-        let is_first_drain = self.drain.is_some() && self.is_unsaturated();
-        if is_first_drain && !waited_for_apply && self.log.previous.disproves_load(earlier) {
-            self.base = self.base.max(earlier.duration.min(self.log.previous.duration));
-            self.drain = None;
-            self.stalled_until = now + ON_TIME_MAX;
         }
     }
 

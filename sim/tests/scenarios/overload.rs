@@ -20,7 +20,9 @@ fn start_of_an_overload_does_not_inflate_the_base_latency() {
 
 #[test]
 fn flood_on_a_slow_disk_does_not_pass_for_a_stall() {
-    run_scenario(58, None, TraceOutput::Discard).unwrap();
+    for seed in [58, 83, 153, 178] {
+        run_scenario(seed, None, TraceOutput::Discard).unwrap();
+    }
 }
 
 #[test]

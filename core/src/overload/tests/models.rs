@@ -232,11 +232,12 @@ fn steady_load_is_not_held_back_when_slow_syncs_slow_down_further() {
     }
 }
 
-/// This looks like the start of a flood, until a second round has ended.
+/// This looks like the start of a flood, so the writes need a timeout of more than two syncs.
 #[test]
-fn load_that_has_just_begun_recovers_soon_when_slow_syncs_slow_down_further() {
-    let failures = TWO_STEPS.map(|steps| failures_in_two_steps(3, 1_500, steps, 1_200));
-    assert!(failures.iter().all(|count| *count < 1_500 * 3 / 2), "{failures:?}");
+fn load_that_has_just_begun_fails_no_write_within_eight_syncs_when_they_slow_down_further() {
+    let failures =
+        TWO_STEPS.map(|(first, second, _)| failures_in_two_steps(3, 1_500, (first, second, 8 * second), 1_200));
+    assert_eq!(failures, [0; 4]);
 }
 
 #[test]
