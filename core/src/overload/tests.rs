@@ -132,7 +132,7 @@ fn lost_large_proposal_delays_only_large_probes() {
         queue.wait(next, ());
         (100..7_000).find(|now| queue.poll(ms(*now)).is_some())
     };
-    assert_eq!([write(0, 100, 7_000), large_write(100)].map(probe_millis), [Some(150), Some(1_507)]);
+    assert_eq!([write(0, 100, 7_000), large_write(100)].map(probe_millis), [Some(150), Some(1_652)]);
 }
 
 #[test]

@@ -57,7 +57,7 @@ const SIZE_MIN: u64 = 32 << 10;
 const BYTES_PER_SECOND_MIN: u64 = SIZE_MIN * 1_000 / QUEUEING_MIN.as_millis() as u64;
 /// Almost every pipeline is faster than this, which is about a thousand small writes per second.
 const BYTES_PER_SECOND_USUAL: u64 = 1 << 20;
-/// How much longer than its load explains a round must take to be a stall, on a pipeline that was fast until then.
+/// How much longer than its load explains a round must take to be a stall, if it follows a pause on a fast pipeline.
 const FIRST_STALL_MARGIN: Duration = QUEUEING_MIN.checked_div(2).unwrap();
 /// The same for any other round. Those of a flood on a slow pipeline would otherwise raise the base latency in turn.
 const FURTHER_STALL_MARGIN: Duration = Duration::from_millis(500);
@@ -139,6 +139,8 @@ struct LogView {
     round: Round,
     /// The base latency when the round began. A stall raises the window's base latency while it lasts.
     base: Duration,
+    /// Whether the log was idle when the round began.
+    follows_pause: bool,
     /// The bandwidth that the previous round has shown, if any.
     bytes_per_second: Option<u64>,
     previous: EndedRound,
@@ -156,8 +158,10 @@ impl LogView {
 
     /// The cost that a round of this duration is expected to complete. A measurement is halved, because it varies.
     fn expected_bytes_in(&self, duration: Duration) -> u64 {
+        let is_first = self.follows_pause && self.base < FAST_BASE_MAX;
+        let margin = if is_first { FIRST_STALL_MARGIN } else { self.base.max(FURTHER_STALL_MARGIN) };
         let measured = self.bytes_per_second.map_or(u64::MAX, |rate| rate / 2);
-        scale(measured.min(BYTES_PER_SECOND_USUAL), duration, Duration::from_secs(1))
+        scale(measured.min(BYTES_PER_SECOND_USUAL), duration.saturating_sub(margin), Duration::from_secs(1))
     }
 }
 
@@ -244,8 +248,7 @@ impl Window {
         let duration = now.saturating_sub(round.since);
         let is_light = round.load < scale(BYTES_PER_SECOND_MIN, duration, Duration::from_secs(1));
         let is_first_late_round = self.log.base < FAST_BASE_MAX && self.began_on_time(round);
-        let margin = if is_first_late_round { FIRST_STALL_MARGIN } else { self.log.base.max(FURTHER_STALL_MARGIN) };
-        let is_slower_than_expected = round.load < self.log.expected_bytes_in(duration.saturating_sub(margin));
+        let is_slower_than_expected = round.load < self.log.expected_bytes_in(duration);
         let is_too_sudden = is_first_late_round && round.load.saturating_mul(OVERLOAD_FACTOR_MAX) < round.offered;
         let is_unexplained = (is_light || is_slower_than_expected || is_too_sudden) && self.was_idle_before(round);
         (ON_TIME_MAX..STALL_MAX).contains(&duration) && (is_unexplained || self.has_slowed_down(round, duration))
@@ -291,6 +294,7 @@ impl Window {
         if commit != self.log.commit || self.log.round.load == 0 {
             self.log.round.since = now;
             self.log.base = self.base;
+            self.log.follows_pause = self.log.round.load == 0;
         }
         self.log.commit = commit;
         self.log.round.load = log_load;
@@ -434,6 +438,7 @@ impl Window {
     pub(super) fn on_completed(&mut self, now: Duration, slot: Slot, waiting: u64) {
         self.applied_at = now;
         let round = self.pipeline.round();
+        let was_stall = self.is_stall(now, round);
         let Some(interval) = self.pipeline.acknowledge(now, slot) else { return };
         let latency = now.saturating_sub(slot.sent_at);
         self.probes.on_completed(now, self.target());
@@ -442,7 +447,7 @@ impl Window {
         let had_little_ahead = slot.ahead < SIZE_MIN;
         let round_time = latency.min(now.saturating_sub(round.since));
         let was_alone = slot.ahead == 0 && self.pipeline.in_flight() == 0;
-        let shows_base = self.is_stall(now, round) || was_alone && self.was_idle_before(round);
+        let shows_base = was_stall || was_alone && self.was_idle_before(round);
         match self.drain {
             Some(drain) if drain.since <= slot.sent_at && had_little_ahead => {
                 self.on_drained(now, drain, latency, round)
