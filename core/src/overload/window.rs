@@ -21,15 +21,7 @@
 //! writes still pass. Otherwise they wait, and the window is `Draining` until a proposal has measured the base latency
 //! alone. It is then `Limited` by the control law, and drains again every few seconds while writes wait.
 //!
-//! One late round with a load cannot show whether the bandwidth or the base latency is the cause. If the window wrongly
-//! assumes a stall, light clients wait behind the start of a flood, as they do on etcd. The opposite mistake holds back
-//! writes that etcd serves. So a late round counts as a stall in any of these cases:
-//!
-//! - It is slower than [`BYTES_PER_SECOND_USUAL`], and than the previous round.
-//! - Far more arrives behind it than in any flood that the window can handle ([`OVERLOAD_FACTOR_MAX`]).
-//! - The pipeline has just sustained the same load at a much lower latency.
-//!
-//! For the same reason, the window stays `Open` during a light round that is not late enough to be a stall yet.
+//! [`stall`] decides whether the load explains a delay.
 //!
 //! # Invariants
 //!
@@ -38,13 +30,15 @@
 //! - A write's wait is predicted only while the saturation is confirmed and proposals still complete.
 //! - A full window always lets a [probe](super::probes) through eventually.
 
+mod stall;
+
 use core::time::Duration;
 
+use self::stall::LogView;
 use super::allowance::{Allowance, QUEUEING_MIN};
 use super::pipeline::{Pipeline, Round, Slot};
 use super::probes::Probes;
 use super::throughput::{SMOOTHING, Saturation, Throughput, scale};
-use super::writes::LogLoad;
 use crate::mutants::mutated;
 
 /// With no more queueing, the window is open. An overload adds several times as much before it shows.
@@ -53,26 +47,8 @@ const ON_TIME_MAX: Duration = QUEUEING_MIN.checked_div(3).unwrap();
 const BASE_FACTOR: u32 = 3;
 /// The smallest window.
 const SIZE_MIN: u64 = 32 << 10;
-/// The slowest pipeline that can keep the target with the smallest window. A round that takes longer is stalled.
-const BYTES_PER_SECOND_MIN: u64 = SIZE_MIN * 1_000 / QUEUEING_MIN.as_millis() as u64;
-/// Almost every pipeline is faster than this, which is about a thousand small writes per second.
-const BYTES_PER_SECOND_USUAL: u64 = 1 << 20;
-/// How much longer than its load explains a round must take to be a stall, if it follows a pause on a fast pipeline.
-const FIRST_STALL_MARGIN: Duration = QUEUEING_MIN.checked_div(2).unwrap();
-/// The same for any other round. Those of a flood on a slow pipeline would otherwise raise the base latency in turn.
-const FURTHER_STALL_MARGIN: Duration = Duration::from_millis(500);
-/// The window stays open for this long while a light round is late. If the round turns out to be load, a flood of eight
-/// times the capacity has queued less than the usual deadline of 2 s.
-const UNDECIDED_MAX: Duration = Duration::from_millis(200);
 /// After this long without a proposal, the load before it says nothing about the next one. A flood pauses for less.
 const QUIET_MIN: Duration = Duration::from_secs(3);
-/// In a flood, the writes that arrive during a round exceed its load by the factor of the overload. A higher factor
-/// than this is far more often a burst that meets a slow sync.
-const OVERLOAD_FACTOR_MAX: u64 = 32;
-/// The highest base latency of a fast pipeline.
-const FAST_BASE_MAX: Duration = Duration::from_millis(30);
-/// The duration of a round with less load is mostly noise, so it shows no bandwidth.
-const MEASURABLE_LOAD_MIN: u64 = SIZE_MIN / 4;
 /// With less in flight, the pipeline counts as empty. It leaves the rest of [`SIZE_MIN`] for probes and light clients.
 const DRAINED: u64 = SIZE_MIN * 3 / 8;
 /// As in TCP, an additive increase lets the members' windows converge to equal shares.
@@ -112,57 +88,6 @@ struct Drain {
     unconfirmed_base: Option<Duration>,
     /// Whether the whole log had little load during such a sample.
     was_slow_without_load: bool,
-}
-
-/// A round of the Raft log that a commit has ended.
-#[derive(Clone, Copy, Debug, Default)]
-struct EndedRound {
-    /// At most [`LogLoad::KNOWN_MAX`].
-    load: u64,
-    /// The part of its duration that exceeded the base latency.
-    transfer_time: Duration,
-}
-
-impl EndedRound {
-    /// The transfer time of another load, at the same bandwidth.
-    fn time_for(self, load: u64) -> Duration {
-        let micros = (self.transfer_time.as_micros() as u64).saturating_mul(load.min(LogLoad::KNOWN_MAX));
-        Duration::from_micros(micros.checked_div(self.load).unwrap_or(0))
-    }
-}
-
-/// What the window has seen of the Raft log.
-#[derive(Debug, Default)]
-struct LogView {
-    commit: u64,
-    committed_at: Duration,
-    round: Round,
-    /// The base latency when the round began. A stall raises the window's base latency while it lasts.
-    base: Duration,
-    /// Whether the log was idle when the round began.
-    follows_pause: bool,
-    /// The bandwidth that the previous round has shown, if any.
-    bytes_per_second: Option<u64>,
-    previous: EndedRound,
-}
-
-impl LogView {
-    /// Ends the round.
-    fn on_committed(&mut self, now: Duration, base: Duration) {
-        let transfer_time = now.saturating_sub(self.round.since + base);
-        self.previous = EndedRound { load: self.round.load.min(LogLoad::KNOWN_MAX), transfer_time };
-        let is_measurable = MEASURABLE_LOAD_MIN <= self.round.load;
-        self.bytes_per_second = is_measurable.then(|| scale(self.round.load, Duration::from_secs(1), transfer_time));
-        self.committed_at = now;
-    }
-
-    /// The cost that a round of this duration is expected to complete. A measurement is halved, because it varies.
-    fn expected_bytes_in(&self, duration: Duration) -> u64 {
-        let is_first = self.follows_pause && self.base < FAST_BASE_MAX;
-        let margin = if is_first { FIRST_STALL_MARGIN } else { self.base.max(FURTHER_STALL_MARGIN) };
-        let measured = self.bytes_per_second.map_or(u64::MAX, |rate| rate / 2);
-        scale(measured.min(BYTES_PER_SECOND_USUAL), duration.saturating_sub(margin), Duration::from_secs(1))
-    }
 }
 
 #[derive(Debug, Default)]
@@ -238,48 +163,6 @@ impl Window {
 
     pub(super) const fn applied_at(&self) -> Duration {
         self.applied_at
-    }
-
-    /// Whether the time that a round has taken so far is base latency.
-    fn is_stall(&self, now: Duration, round: Round) -> bool {
-        if mutated!(WindowIgnoresBaseLatency) {
-            return false;
-        }
-        let duration = now.saturating_sub(round.since);
-        let is_light = round.load < scale(BYTES_PER_SECOND_MIN, duration, Duration::from_secs(1));
-        let is_first_late_round = self.log.base < FAST_BASE_MAX && self.began_on_time(round);
-        let is_slower_than_expected = round.load < self.log.expected_bytes_in(duration);
-        let is_too_sudden = is_first_late_round && round.load.saturating_mul(OVERLOAD_FACTOR_MAX) < round.offered;
-        let is_unexplained = (is_light || is_slower_than_expected || is_too_sudden) && self.was_idle_before(round);
-        (ON_TIME_MAX..STALL_MAX).contains(&duration) && (is_unexplained || self.has_slowed_down(round, duration))
-    }
-
-    /// Whether the pipeline has just carried the same load much faster, so that the load is not what has changed.
-    fn has_slowed_down(&self, round: Round, duration: Duration) -> bool {
-        let Some(time) = round.time_at_sustained_rate else { return false };
-        let usual = time.max(self.log.base);
-        let is_much_slower = usual + usual / 2 + FIRST_STALL_MARGIN < duration;
-        // After a loss of bandwidth, the rounds grow one after another, so the previous one explains this one.
-        let is_explained = round.load == LogLoad::HEAVY.0 || duration <= 2 * self.log.previous.time_for(round.load);
-        let kept_up = self.waiting_at_completion == 0 && self.throughput.saturation() < Saturation::Confirmed;
-        is_much_slower && self.began_on_time(round) && kept_up && !is_explained
-    }
-
-    /// Whether a round that began on time is so light that it will soon either end or prove to be a stall. Holding
-    /// writes back until then would only reorder them, or make them miss a sync.
-    fn may_become_stall(&self, now: Duration, round: Round) -> bool {
-        let decided_at = round.since + UNDECIDED_MAX;
-        self.began_on_time(round) && now < decided_at && self.is_stall(decided_at, round)
-    }
-
-    /// Whether no proposal was late when the round began, by the base latency of that time.
-    fn began_on_time(&self, round: Round) -> bool {
-        self.pipeline.in_flight() == 0 || self.pipeline.age(round.since) < ON_TIME_MAX + BASE_FACTOR * self.log.base
-    }
-
-    /// After a heavy load, a throttled disk delays a light round too.
-    fn was_idle_before(&self, round: Round) -> bool {
-        self.is_unsaturated() && self.drained_at.is_none_or(|at| at + DRAIN_INTERVAL_MIN < round.since)
     }
 
     /// Follows the Raft log, which has the proposals of all members, and raises the base latency during a stall. The
