@@ -374,6 +374,11 @@ fn steady_large_writes_are_not_shed_when_the_syncs_slow_down_in_two_steps() {
 }
 
 #[test]
+fn idle_follower_knows_of_slow_syncs_before_its_first_burst() {
+    assert_no_harm(&Situation::draw(80_531));
+}
+
+#[test]
 fn follower_with_a_slow_disk_keeps_up_with_a_burst_of_its_clients() {
     assert_no_harm(&Situation::draw(43_750));
 }

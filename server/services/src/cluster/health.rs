@@ -52,6 +52,7 @@ async fn monitor<B: Backend>(member: &ServerContext<B>) {
                 (vitals.store.running, vitals.apply, vitals.has_requests) = (requested.elapsed(), Apply::Idle, true)
             }
         }
+        member.shedder().observe_log(driver.state().log_round());
         let plan = monitor.tick(epoch.elapsed(), &vitals);
         driver.state().avoids_leadership.store(plan.avoids_leadership, Ordering::Relaxed);
         log_changes(member, &member.diverter().assessment(), &plan.assessment);

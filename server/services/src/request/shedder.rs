@@ -261,6 +261,11 @@ impl Shedder {
         }
     }
 
+    /// Call this regularly. A member without writes of its own then knows of slow syncs before its next burst arrives.
+    pub(crate) fn observe_log(&self, log_round: LogRound) {
+        lock(&self.writes).observe(self.epoch.elapsed(), log_round);
+    }
+
     /// Takes no lock, and may be out of date.
     pub fn has_waiting_writes(&self) -> bool {
         self.is_polling.load(Ordering::Relaxed)
