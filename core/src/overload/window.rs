@@ -197,7 +197,7 @@ impl Window {
         !awaits_completion && self.pipeline.newest().sent_at + QUIET_MIN < now
     }
 
-    fn forget_load(&mut self, now: Duration) {
+    pub(super) fn forget_load(&mut self, now: Duration) {
         self.pipeline.acknowledge(now, self.pipeline.newest());
         self.throughput.end_saturation();
         self.drain = None;

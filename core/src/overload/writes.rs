@@ -8,7 +8,7 @@
 //! 2. It *bypasses* the queue, if its connection is light, unless light connections alone saturate the member.
 //! 3. It is rejected, if its connection is heavy, and either memory is low or the wait would be too long.
 //! 4. It waits in the `fair_queue`. At the head, it is proposed, unless too little of its timeout is left. If it
-//!    belongs to a `burst` that has ended, it does not wait for the window.
+//!    belongs to a `burst` that has ended, or has waited for a stall that has ended, it does not wait for the window.
 //!
 //! A connection is *heavy* once over `LIGHT_REQUESTS_MAX` of its writes wait.
 //!
@@ -42,6 +42,8 @@ const BYPASS_BURST: Duration = Duration::from_millis(200);
 const IDLE_BYPASS_BURST: Duration = Duration::from_secs(1);
 /// Every write passes during a stall that is no older. The writes of a longer one pile up, and delay the recovery.
 const SHORT_STALL_MAX: Duration = Duration::from_millis(3_250);
+/// After a longer stall, waiting writes of up to this cost pass together. Almost every pipeline needs under a second.
+const STALL_BACKLOG_MAX: u64 = 1 << 20;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Write {
@@ -293,6 +295,14 @@ impl<T> WriteQueue<T> {
     /// Call it before [`Self::admit`].
     pub fn observe(&mut self, now: Duration, log_round: LogRound) {
         self.check_starvation(now);
+        let is_backlog_small = self.queue.cost <= STALL_BACKLOG_MAX;
+        if is_backlog_small && self.window.ends_stall(now, log_round.commit, SHORT_STALL_MAX) {
+            // The proposals from before the stall may be lost, and the writes have not waited because of any load.
+            self.window.forget_load(now);
+            if 0 < self.waiting() {
+                self.burst = Burst::Ended;
+            }
+        }
         self.window.observe(now, log_round.commit, log_round.load.0);
     }
 

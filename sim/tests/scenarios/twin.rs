@@ -379,6 +379,11 @@ fn idle_follower_knows_of_slow_syncs_before_its_first_burst() {
 }
 
 #[test]
+fn writes_that_have_waited_for_a_long_election_are_proposed_together() {
+    assert_no_harm(&Situation::draw(80_355));
+}
+
+#[test]
 fn follower_with_a_slow_disk_keeps_up_with_a_burst_of_its_clients() {
     assert_no_harm(&Situation::draw(43_750));
 }

@@ -89,14 +89,26 @@ impl LogView {
     }
 }
 
+/// Whether even the slowest pipeline would have carried the round's load in this time.
+fn is_light(round: Round, duration: Duration) -> bool {
+    round.load < scale(BYTES_PER_SECOND_MIN, duration, Duration::from_secs(1))
+}
+
 impl Window {
+    /// Whether this commit index ends a delay of at least `duration_min` that no load explains, such as an election.
+    pub(in crate::overload) fn ends_stall(&self, now: Duration, commit: u64, duration_min: Duration) -> bool {
+        let duration = self.time_without_progress(now);
+        let has_committed = commit != self.log.commit;
+        has_committed && duration_min <= duration && is_light(self.pipeline.round(), duration) && self.is_unsaturated()
+    }
+
     /// Whether the time that a round has taken so far is base latency.
     pub(super) fn is_stall(&self, now: Duration, round: Round) -> bool {
         if mutated!(WindowIgnoresBaseLatency) {
             return false;
         }
         let duration = now.saturating_sub(round.since);
-        let is_light = round.load < scale(BYTES_PER_SECOND_MIN, duration, Duration::from_secs(1));
+        let is_light = is_light(round, duration);
         let is_first_late_round = self.log.base < FAST_BASE_MAX && self.began_on_time(round);
         let is_slower_than_expected = round.load < self.log.expected_bytes_in(duration);
         let is_too_sudden = is_first_late_round && round.load.saturating_mul(OVERLOAD_FACTOR_MAX) < round.offered;
