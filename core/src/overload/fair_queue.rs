@@ -16,6 +16,8 @@ pub(super) struct FairQueue<T> {
     flows: BTreeMap<SocketAddr, Flow<T>>,
     /// The flows by `finish`.
     order: BTreeSet<(u64, SocketAddr)>,
+    /// All requests by number, which is the order of their arrival.
+    arrivals: BTreeSet<(u64, SocketAddr)>,
     virtual_time: u64,
     pub(super) length: u64,
     pub(super) cost: u64,
@@ -35,7 +37,14 @@ pub(super) struct Flow<T> {
 
 impl<T> Default for FairQueue<T> {
     fn default() -> Self {
-        Self { flows: BTreeMap::new(), order: BTreeSet::new(), virtual_time: 0, length: 0, cost: 0 }
+        Self {
+            flows: BTreeMap::new(),
+            order: BTreeSet::new(),
+            arrivals: BTreeSet::new(),
+            virtual_time: 0,
+            length: 0,
+            cost: 0,
+        }
     }
 }
 
@@ -61,6 +70,7 @@ impl<T> FairQueue<T> {
             Flow { requests: BTreeMap::new(), cost: 0, is_heavy: false, finish }
         });
         flow.requests.insert(id.number, (cost, request));
+        self.arrivals.insert((id.number, id.connection));
         flow.cost += cost;
         flow.is_heavy |= LIGHT_REQUESTS_MAX < flow.requests.len();
         (self.length, self.cost) = (self.length + 1, self.cost + cost);
@@ -70,6 +80,13 @@ impl<T> FairQueue<T> {
     pub(super) fn peek(&self) -> Option<(RequestId, &T)> {
         let (_, connection) = *self.order.first()?;
         let (&number, (_, request)) = self.flows[&connection].requests.first_key_value()?;
+        Some((RequestId { connection, number }, request))
+    }
+
+    /// The oldest request of all flows.
+    pub(super) fn oldest(&self) -> Option<(RequestId, &T)> {
+        let (number, connection) = *self.arrivals.first()?;
+        let (_, request) = &self.flows[&connection].requests[&number];
         Some((RequestId { connection, number }, request))
     }
 
@@ -92,6 +109,7 @@ impl<T> FairQueue<T> {
     pub(super) fn remove(&mut self, id: RequestId) -> Option<T> {
         let flow = self.flows.get_mut(&id.connection)?;
         let (cost, request) = flow.requests.remove(&id.number)?;
+        self.arrivals.remove(&(id.number, id.connection));
         flow.cost -= cost;
         (self.length, self.cost) = (self.length - 1, self.cost - cost);
         if flow.requests.is_empty() {

@@ -55,6 +55,17 @@ fn light_clients_pass_a_long_queue_at_a_limited_rate() {
     assert_eq!([0, LIGHT].map(passed), [0, 74]);
 }
 
+#[test]
+fn oldest_write_gets_every_second_turn_once_it_has_waited_long() {
+    let turns_of_the_single_connection = [400, 600].map(|now| {
+        let mut queue = WriteQueue::default();
+        (0..50).for_each(|arrived| queue.wait(write(0, arrived, 10_000), 0));
+        (1..=100).for_each(|client| queue.wait(write(client, now - 1, 10_000), client));
+        (0..20).filter(|_| queue.poll(ms(now)).unwrap().0 == 0).count()
+    });
+    assert_eq!(turns_of_the_single_connection, [1, 1 + 10]);
+}
+
 fn write(client: u16, now: u64, timeout: u64) -> Write {
     Write { id: id(client, now), bytes: 100, arrived: ms(now), timeout: ms(timeout) }
 }

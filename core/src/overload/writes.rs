@@ -10,6 +10,8 @@
 //! 4. It waits in the `fair_queue`. At the head, it is proposed, unless too little of its timeout is left. If it
 //!    belongs to a `burst` that has ended, or has waited for a stall that has ended, it does not wait for the window.
 //!
+//! Every second turn goes to the oldest write instead, if that has waited long and its connection is not flooding.
+//!
 //! A connection is *heavy* once over `LIGHT_REQUESTS_MAX` of its writes wait.
 //!
 //! # Invariants
@@ -28,7 +30,7 @@ use super::connections::Connections;
 use super::fair_queue::{FairQueue, Flow};
 pub use super::pipeline::Slot;
 use super::window::{State, Window};
-use super::{LIGHT_REQUESTS_MAX, RequestId, TIMEOUT_MAX, shows_overload, wait_max};
+use super::{LIGHT_REQUESTS_MAX, RequestId, SHORT_WAIT_MAX, TIMEOUT_MAX, shows_overload, wait_max};
 
 /// The time between two calls of [`WriteQueue::on_tick`].
 pub const TICK_INTERVAL: Duration = Duration::from_millis(20);
@@ -124,6 +126,8 @@ pub struct WriteQueue<T> {
     newest: Option<RequestId>,
     connections: Connections,
     burst: Burst,
+    /// Whether the last write that left the queue was served in its connection's turn.
+    was_fair_turn: bool,
     /// When a write last joined the queue.
     joined_at: Duration,
     /// When the allowance for passing the queue is whole again.
@@ -140,6 +144,7 @@ impl<T> Default for WriteQueue<T> {
             newest: None,
             connections: Connections::default(),
             burst: Burst::default(),
+            was_fair_turn: false,
             joined_at: Duration::ZERO,
             bypass_full_at: Duration::ZERO,
             tick_due: None,
@@ -360,12 +365,29 @@ impl<T> WriteQueue<T> {
             let probe_id = self.due_probe(now, head_id.connection)?;
             return self.serve(now, probe_id);
         }
+        if let Some(id) = self.overtaken_write(now).filter(|id| *id != head_id) {
+            self.was_fair_turn = false;
+            let (write, waiter) = self.queue.remove(id)?;
+            return Some((waiter, self.propose(now, write)));
+        }
+        self.was_fair_turn = true;
         if self.is_too_late(now, head) {
             self.window.on_too_late(now.saturating_sub(head.arrived));
             self.on_shed(now, head_id.connection);
             return self.queue.remove(head_id).map(|(_, waiter)| (waiter, Verdict::Reject));
         }
         self.serve(now, head_id)
+    }
+
+    /// The oldest write, if it gets this turn. Fair turns alone would starve a steady client on one connection beside a
+    /// closed loop on a hundred, although the order of arrival serves both. A connection that floods gets no such
+    /// turns.
+    fn overtaken_write(&self, now: Duration) -> Option<RequestId> {
+        let (id, &(write, _)) = self.queue.oldest()?;
+        let has_waited_long = write.arrived + SHORT_WAIT_MAX < now;
+        let is_flooding =
+            self.connections.is_shedding(now, id.connection) || self.connections.is_flooding(now, id.connection);
+        (self.was_fair_turn && has_waited_long && !is_flooding && !self.is_too_late(now, write)).then_some(id)
     }
 
     /// Decides whether the rest of a burst that has ended is proposed together, or counts as an overload.
