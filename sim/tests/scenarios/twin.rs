@@ -175,6 +175,15 @@ fn moved_watch_is_excused_only_for_as_long_as_its_new_member_is_paused() {
     assert_eq!(after_an_earlier_pause.exception(), None);
 }
 
+#[test]
+fn request_that_runs_out_of_attempts_is_excused_only_if_no_quorum_could_have_served_it() {
+    let finding = compare(&Situation::draw(80_364), Policies::ALL_ENABLED).unwrap().findings.remove(0);
+    assert_eq!(finding.exception(), Some(Exception::MovedRequestFindsNoQuorum), "{finding}");
+    let mut with_a_quorum = finding;
+    with_a_quorum.situation.spells.retain(|spell| !matches!(spell.fault, Fault::Killed { .. }));
+    assert_eq!(with_a_quorum.exception(), None);
+}
+
 /// The import's revisions are compacted while the watcher's only endpoint is down. If the import starts after the
 /// election, both twins serve it, and both cancel the watch.
 #[test]

@@ -1,6 +1,6 @@
 //! Compares the twins of a situation, confirms each difference, names its cause and shrinks it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display, Formatter};
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -44,6 +44,7 @@ pub struct Finding {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Exception {
     MovedWatchMeetsAPausedMember,
+    MovedRequestFindsNoQuorum,
     FailoverSavesWrites,
 }
 
@@ -52,6 +53,7 @@ impl Exception {
     pub const fn name(self) -> &'static str {
         match self {
             Self::MovedWatchMeetsAPausedMember => "moved-watch-meets-a-paused-member",
+            Self::MovedRequestFindsNoQuorum => "moved-request-finds-no-quorum",
             Self::FailoverSavesWrites => "failover-saves-writes",
         }
     }
@@ -238,7 +240,35 @@ impl Finding {
         if self.needs_served_import || self.has_missed_saved_writes() {
             return Some(Exception::FailoverSavesWrites);
         }
+        if self.has_used_up_its_attempts_without_a_quorum() {
+            return Some(Exception::MovedRequestFindsNoQuorum);
+        }
         self.has_met_a_paused_member().then_some(Exception::MovedWatchMeetsAPausedMember)
+    }
+
+    /// Whether members that were cut off have refused the attempts of a request in turn, while no quorum existed that
+    /// could have served it. Each of them had to assume that the others serve.
+    fn has_used_up_its_attempts_without_a_quorum(&self) -> bool {
+        let members_out_at = |millis| {
+            let active = self
+                .situation
+                .spells
+                .iter()
+                .filter(|spell| (spell.start_millis..spell.start_millis + spell.length_millis).contains(&millis));
+            let members = active.filter_map(|spell| match spell.fault {
+                Fault::Isolated { member } | Fault::Killed { member } | Fault::Stopped { member } => Some(member),
+                _ => None,
+            });
+            members.collect::<BTreeSet<_>>().len()
+        };
+        let loses_quorum = |spell: &Spell| self.situation.members <= 2 * members_out_at(spell.start_millis);
+        let has_few_attempts =
+            |client: &Client| client.library == Library::Go { attempts: 3 } && client.only_endpoint.is_none();
+        self.harm == Harm::FailedRequests
+            && self.causes == [Policy::ClientDiversion]
+            && self.with_policies.first_error.as_deref().is_some_and(|error| error.starts_with("no attempt is left"))
+            && self.client().is_some_and(has_few_attempts)
+            && self.situation.spells.iter().any(loses_quorum)
     }
 
     /// Whether a watch is canceled as compacted after its only endpoint was down, and only because fast failover has
