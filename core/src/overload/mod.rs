@@ -32,6 +32,7 @@ pub mod lists;
 pub mod pacing;
 mod pipeline;
 mod probes;
+mod starvation;
 #[cfg(test)]
 mod tests;
 mod throughput;

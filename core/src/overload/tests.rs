@@ -36,6 +36,23 @@ fn delay_of_a_member_that_gets_no_cpu_is_no_stall() {
     assert_eq!(passed, [true, false]);
 }
 
+/// After a proposal that took 400 ms, the next one is on time for three times as long, unless the CPU is starved.
+#[test]
+fn member_that_keeps_losing_its_cpu_holds_writes_back_sooner() {
+    let passed = [0, 1, 6].map(|pauses| {
+        let (mut queue, slot) = blocked_queue();
+        queue.on_applied(ms(400), slot);
+        assert!(queue.admit(large_write(1_000), Memory::Enough).is_some());
+        assert!(queue.start_ticks(ms(1_000)));
+        let runs = |now: &u64| 1_000 + pauses * 100 <= *now || now % 100 == 0;
+        for now in (1_020..=1_600).step_by(20).filter(runs) {
+            queue.on_tick(ms(now), LogRound::default());
+        }
+        queue.admit(large_write(1_600), Memory::Enough).is_some()
+    });
+    assert_eq!(passed, [true, true, false]);
+}
+
 #[test]
 fn low_memory_rejects_only_the_heavy_client() {
     let mut queue = WriteQueue::default();

@@ -38,6 +38,7 @@ use self::stall::LogView;
 use super::allowance::{Allowance, QUEUEING_MIN};
 use super::pipeline::{Pipeline, Round, Slot};
 use super::probes::Probes;
+use super::starvation::Starvation;
 use super::throughput::{SMOOTHING, Saturation, Throughput, scale};
 use crate::mutants::mutated;
 
@@ -99,6 +100,7 @@ pub(super) struct Window {
     throughput: Throughput,
     probes: Probes,
     allowance: Allowance,
+    starvation: Starvation,
     drain: Option<Drain>,
     drained_at: Option<Duration>,
     applied_at: Duration,
@@ -116,7 +118,8 @@ impl Window {
         if mutated!(WindowIgnoresBaseLatency) {
             return Duration::ZERO;
         }
-        BASE_FACTOR * self.base
+        // Without CPU, a proposal waits for turns and not for syncs, and the base latency already includes those.
+        if self.starvation.is_starved() { self.base } else { BASE_FACTOR * self.base }
     }
 
     fn on_time_latency_max(&self) -> Duration {
@@ -168,6 +171,7 @@ impl Window {
     /// Follows the Raft log, which has the proposals of all members, and raises the base latency during a stall. The
     /// writes that pass meanwhile make the next round heavy, so that round could not show it.
     pub(super) fn observe(&mut self, now: Duration, commit: u64, log_load: u64) {
+        self.starvation.advance(now);
         if log_load == 0 && self.is_quiet(now) {
             self.forget_load(now);
         }
@@ -205,6 +209,7 @@ impl Window {
 
     /// The member has not run for `lag`, as under a CPU quota. That delay is load, so it is no part of a stall.
     pub(super) fn on_starved(&mut self, now: Duration, lag: Duration) {
+        self.starvation.on_paused(now, lag);
         self.pipeline.shorten_round(now, lag);
         self.log.round.shorten(now, lag);
     }
