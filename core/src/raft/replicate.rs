@@ -21,7 +21,7 @@ use crate::mutants::mutated;
 
 /// Limits on the entries that follow an unanswered probe. They are sent again after the answer.
 const AFTER_PROBE_ENTRIES_MAX: u64 = 4_096;
-const AFTER_PROBE_BYTES_MAX: u64 = 1 << 20;
+const AFTER_PROBE_BYTES_MAX: u64 = 4 << 20;
 
 /// The condition for sending an append message.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

@@ -334,6 +334,11 @@ fn candidate_does_not_wait_for_a_slow_voter_once_the_killed_leader_is_back() {
 }
 
 #[test]
+fn follower_with_a_slow_disk_serves_reads_after_a_failover_under_large_writes() {
+    assert_no_harm(&Situation::draw(82_296));
+}
+
+#[test]
 fn quorum_returns_in_time_if_two_members_restart_on_slow_disks() {
     assert_no_harm(&Situation::draw(40_661));
 }
