@@ -450,6 +450,12 @@ fn go_client_with_one_attempt_suffers_from_diversion_and_the_finding_shrinks() {
     assert_eq!((shrunk.spells, shrunk.clients), (situation.spells, situation.clients));
 }
 
+/// Its watch is canceled whenever it has picked the member that is killed, with or without the policies.
+#[test]
+fn harm_that_the_same_schedules_show_without_policies_is_no_finding() {
+    assert_no_harm(&Situation::draw(81_997));
+}
+
 /// Fast failover shortens this client's pause.
 #[test]
 fn client_that_is_better_off_is_counted_and_is_no_finding() {

@@ -146,12 +146,35 @@ impl<'a> Runs<'a> {
                 return Ok(None);
             }
         }
+        if self.is_due_to_the_schedules(policies, &showing, position, harm)? {
+            return Ok(None);
+        }
         let (with_policies, without_policies) = self.pair(policies, showing[0], position)?;
         let causes = self.causes(policies, &showing[..2], position, harm)?;
         let needs_served_import =
             causes == [Policy::FastFailover] && self.needs_served_import(policies, &showing[..2], position, harm)?;
         let situation = self.situation.clone();
         Ok(Some(Finding { situation, position, harm, causes, with_policies, without_policies, needs_served_import }))
+    }
+
+    /// Whether each of these schedules shows the harm without any policy too. The twins have different schedules, so
+    /// chance alone can favor one of them in four reruns. A stall counts anyway, and a control run measures this noise.
+    fn is_due_to_the_schedules(
+        &mut self,
+        policies: Policies,
+        schedules: &[u64],
+        position: usize,
+        harm: Harm,
+    ) -> Result<bool, Violation> {
+        if harm == Harm::Stall || policies == Policies::ALL_DISABLED {
+            return Ok(false);
+        }
+        for schedule in schedules {
+            if !self.shows(Policies::ALL_DISABLED, *schedule, position, harm)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Whether another client's import gets over twice as many puts through as its twin, and the harm ends without that
