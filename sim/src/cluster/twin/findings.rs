@@ -1,15 +1,17 @@
 //! Compares the twins of a situation, confirms each difference, names its cause and shrinks it.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod exceptions;
+
+use std::collections::BTreeMap;
 use std::fmt::{self, Display, Formatter};
 use std::ops::RangeInclusive;
-use std::time::Duration;
 
 use detcd_core::policy::{Policies, Policy};
 
+pub use self::exceptions::Exception;
 use super::experience::{Experience, Harm};
 use super::run::run;
-use super::situation::{Client, Fault, Library, Situation, Spell, Work};
+use super::situation::{Client, Situation, Work};
 use crate::check::Violation;
 use crate::record::TraceOutput;
 
@@ -20,10 +22,6 @@ const RERUNS: RangeInclusive<u64> = 1..=5;
 const MISSES_MAX: usize = 1;
 /// The twin's scheduling seeds are this far from the subject's, so that a control run can differ from its twin.
 const TWIN_SCHEDULE_OFFSET: u64 = 100;
-/// How long a watch gets no events before it has left an isolated member, where it first waits for 4 s.
-const MOVE_TIME_MAX: Duration = Duration::from_secs(5);
-/// An idle stream between two followers is silent for almost this long, so a shorter silence shows no pause.
-const PAUSE_UNNOTICED_MILLIS: u64 = 2_000;
 
 /// A confirmed way in which one client is worse off.
 #[derive(Clone, Debug)]
@@ -38,25 +36,6 @@ pub struct Finding {
     pub without_policies: Experience,
     /// Whether the harm needs another client's import, which was served with the policies and mostly lost without them.
     needs_served_import: bool,
-}
-
-/// A finding that fails no run. docs/internals/twin.md explains each.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Exception {
-    MovedWatchMeetsAPausedMember,
-    MovedRequestFindsNoQuorum,
-    FailoverSavesWrites,
-}
-
-impl Exception {
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::MovedWatchMeetsAPausedMember => "moved-watch-meets-a-paused-member",
-            Self::MovedRequestFindsNoQuorum => "moved-request-finds-no-quorum",
-            Self::FailoverSavesWrites => "failover-saves-writes",
-        }
-    }
 }
 
 /// The result of comparing the twins of one situation.
@@ -256,78 +235,6 @@ impl Finding {
     #[must_use]
     pub fn client(&self) -> Option<&Client> {
         self.situation.clients.get(self.position)
-    }
-
-    #[must_use]
-    pub fn exception(&self) -> Option<Exception> {
-        if self.needs_served_import || self.has_missed_saved_writes() {
-            return Some(Exception::FailoverSavesWrites);
-        }
-        if self.has_used_up_its_attempts_without_a_quorum() {
-            return Some(Exception::MovedRequestFindsNoQuorum);
-        }
-        self.has_met_a_paused_member().then_some(Exception::MovedWatchMeetsAPausedMember)
-    }
-
-    /// Whether members that were cut off have refused the attempts of a request in turn, while no quorum existed that
-    /// could have served it. Each of them had to assume that the others serve.
-    fn has_used_up_its_attempts_without_a_quorum(&self) -> bool {
-        let members_out_at = |millis| {
-            let active = self
-                .situation
-                .spells
-                .iter()
-                .filter(|spell| (spell.start_millis..spell.start_millis + spell.length_millis).contains(&millis));
-            let members = active.filter_map(|spell| match spell.fault {
-                Fault::Isolated { member } | Fault::Killed { member } | Fault::Stopped { member } => Some(member),
-                _ => None,
-            });
-            members.collect::<BTreeSet<_>>().len()
-        };
-        let loses_quorum = |spell: &Spell| self.situation.members <= 2 * members_out_at(spell.start_millis);
-        let has_few_attempts =
-            |client: &Client| client.library == Library::Go { attempts: 3 } && client.only_endpoint.is_none();
-        self.harm == Harm::FailedRequests
-            && self.causes == [Policy::ClientDiversion]
-            && self.with_policies.first_error.as_deref().is_some_and(|error| error.starts_with("no attempt is left"))
-            && self.client().is_some_and(has_few_attempts)
-            && self.situation.spells.iter().any(loses_quorum)
-    }
-
-    /// Whether a watch is canceled as compacted after its only endpoint was down, and only because fast failover has
-    /// let the other members write and compact sooner.
-    fn has_missed_saved_writes(&self) -> bool {
-        let was_down = |member| self.situation.spells.iter().any(|spell| spell.fault == Fault::Killed { member });
-        self.harm == Harm::EndedStream
-            && self.causes == [Policy::FastFailover]
-            && self.with_policies.first_error.as_deref() == Some("required revision has been compacted")
-            && self.client().and_then(|client| client.only_endpoint).is_some_and(was_down)
-    }
-
-    /// Whether a watch has left an isolated member, and has then waited at another one for no longer than that one was
-    /// paused. The pause must have begun during the isolation, or too shortly before it to be noticed. The isolated
-    /// member could then not know of it, so only keeping every watch could avoid this.
-    fn has_met_a_paused_member(&self) -> bool {
-        let can_move = |client: &Client| {
-            client.work == Work::BusyWatch && client.library != Library::Plain && client.only_endpoint.is_none()
-        };
-        let is_hidden_by_an_isolation = |millis| {
-            self.situation.spells.iter().any(|spell| {
-                let span =
-                    spell.start_millis.saturating_sub(PAUSE_UNNOTICED_MILLIS)..spell.start_millis + spell.length_millis;
-                matches!(spell.fault, Fault::Isolated { .. }) && span.contains(&millis)
-            })
-        };
-        let is_explained_by = |pause: &Spell| {
-            let waited_max = Duration::from_millis(pause.length_millis) + MOVE_TIME_MAX;
-            matches!(pause.fault, Fault::Paused { .. })
-                && is_hidden_by_an_isolation(pause.start_millis)
-                && self.with_policies.longest_pause <= Some(waited_max)
-        };
-        self.harm == Harm::LongerPause
-            && self.causes == [Policy::ClientDiversion]
-            && self.client().is_some_and(can_move)
-            && self.situation.spells.iter().any(is_explained_by)
     }
 
     /// Removes the clients, faults and compactions that the harm does not need.
