@@ -184,6 +184,26 @@ fn request_that_runs_out_of_attempts_is_excused_only_if_no_quorum_could_have_ser
     assert_eq!(with_a_quorum.exception(), None);
 }
 
+#[test]
+fn earlier_loss_of_the_quorum_is_excused_only_if_a_member_stops_just_after_the_leader_was_killed() {
+    let mut finding = compare(&Situation::draw(83_628), Policies::ALL_ENABLED).unwrap().findings.remove(0);
+    assert_eq!(finding.exception(), Some(Exception::StoppingMemberDoesNotLinger), "{finding}");
+    for spell in finding.situation.spells.iter_mut().filter(|spell| matches!(spell.fault, Fault::Stopped { .. })) {
+        spell.start_millis += 7_000;
+    }
+    assert_eq!(finding.exception(), None);
+}
+
+#[test]
+fn failed_import_is_excused_only_if_steady_writers_saturate_the_disks() {
+    let mut finding = compare(&Situation::draw(83_750), Policies::ALL_ENABLED).unwrap().findings.remove(0);
+    assert_eq!(finding.exception(), Some(Exception::SaturatedMemberIsShared), "{finding}");
+    for spell in &mut finding.situation.spells {
+        spell.fault = Fault::DiskBandwidth { bytes_per_second: 1_000_000 };
+    }
+    assert_eq!(finding.exception(), None);
+}
+
 /// The import's revisions are compacted while the watcher's only endpoint is down. If the import starts after the
 /// election, both twins serve it, and both cancel the watch.
 #[test]

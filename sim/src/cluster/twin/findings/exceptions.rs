@@ -13,12 +13,16 @@ use crate::cluster::twin::situation::{Client, Fault, Library, Spell, Work};
 const MOVE_TIME_MAX: Duration = Duration::from_secs(5);
 /// An idle stream between two followers is silent for almost this long, so a shorter silence shows no pause.
 const PAUSE_UNNOTICED_MILLIS: u64 = 2_000;
+/// How long a stopping member waits for its pending writes.
+const REQUEST_TIMEOUT_MILLIS: u64 = 7_000;
 
 /// A finding that fails no run. docs/internals/twin.md explains each.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Exception {
     MovedWatchMeetsAPausedMember,
     MovedRequestFindsNoQuorum,
+    StoppingMemberDoesNotLinger,
+    SaturatedMemberIsShared,
     FailoverSavesWrites,
 }
 
@@ -28,6 +32,8 @@ impl Exception {
         match self {
             Self::MovedWatchMeetsAPausedMember => "moved-watch-meets-a-paused-member",
             Self::MovedRequestFindsNoQuorum => "moved-request-finds-no-quorum",
+            Self::StoppingMemberDoesNotLinger => "stopping-member-does-not-linger",
+            Self::SaturatedMemberIsShared => "saturated-member-is-shared",
             Self::FailoverSavesWrites => "failover-saves-writes",
         }
     }
@@ -42,7 +48,48 @@ impl Finding {
         if self.has_used_up_its_attempts_without_a_quorum() {
             return Some(Exception::MovedRequestFindsNoQuorum);
         }
+        if self.has_lost_the_vote_of_a_stopping_member() {
+            return Some(Exception::StoppingMemberDoesNotLinger);
+        }
+        if self.has_shared_saturated_disks() {
+            return Some(Exception::SaturatedMemberIsShared);
+        }
         self.has_met_a_paused_member().then_some(Exception::MovedWatchMeetsAPausedMember)
+    }
+
+    /// Whether a member of three was stopped just after the leader had been killed, so that the quorum ended with it.
+    /// In the twin, that member still waits for writes that were lost with the leader, and it votes for as long.
+    fn has_lost_the_vote_of_a_stopping_member(&self) -> bool {
+        let spells = &self.situation.spells;
+        let follows_the_kill = |stop: &Spell| {
+            spells.iter().any(|kill| {
+                let span = kill.start_millis..kill.start_millis + kill.length_millis.min(REQUEST_TIMEOUT_MILLIS);
+                kill.fault == Fault::Killed { member: 0 } && span.contains(&stop.start_millis)
+            })
+        };
+        matches!(self.harm, Harm::FailedRequests | Harm::LongerPause)
+            && self.causes == [Policy::FastFailover]
+            && self.situation.members == 3
+            && spells.iter().any(|spell| matches!(spell.fault, Fault::Stopped { .. }) && follows_the_kill(spell))
+    }
+
+    /// Whether an import has failed while the steady writers alone exceeded the disks' bandwidth. Some writes must fail
+    /// then, and the fair queue picks others than the order of arrival.
+    fn has_shared_saturated_disks(&self) -> bool {
+        let Some(Client { work: Work::Import { start_millis, .. }, .. }) = self.client() else { return false };
+        let bytes_per_second = |client: &Client| match client.work {
+            Work::Writes { per_second, value_bytes } => per_second * value_bytes,
+            _ => 0,
+        };
+        let steady_load: u64 = self.situation.clients.iter().map(bytes_per_second).sum();
+        let saturates = |spell: &Spell| {
+            let is_active = (spell.start_millis..spell.start_millis + spell.length_millis).contains(start_millis);
+            is_active
+                && matches!(spell.fault, Fault::DiskBandwidth { bytes_per_second } if bytes_per_second < steady_load)
+        };
+        self.harm == Harm::FailedRequests
+            && self.causes == [Policy::LoadShedding]
+            && self.situation.spells.iter().any(saturates)
     }
 
     /// Whether members that were cut off have refused the attempts of a request in turn, while no quorum existed that
