@@ -1,7 +1,7 @@
 // Package twin runs one situation on detcd and on etcd, and reports every client that does worse on detcd. See
 // docs/internals/twin.md.
 //
-// A situation (situation.go) is drawn from a seed (generator.go) or pinned (known.go). A run (run.go) starts the members
+// A situation (situation.go) is drawn from a seed (generator.go) or pinned (pins.go). A run (run.go) starts the members
 // (cluster.go), injects the faults (faults.go), and gives each client its work (work.go) through a driver process
 // (remote.go, libraries.go). The harness's own requests are in operator.go. Two runs are compared by the rules in
 // experience.go, and a difference is confirmed and shrunk in findings.go.
