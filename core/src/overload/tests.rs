@@ -44,7 +44,7 @@ fn member_that_keeps_losing_its_cpu_holds_writes_back_sooner() {
         queue.on_applied(ms(400), slot);
         assert!(queue.admit(large_write(1_000), Memory::Enough).is_some());
         assert!(queue.start_ticks(ms(1_000)));
-        let runs = |now: &u64| 1_000 + pauses * 100 <= *now || now % 100 == 0;
+        let runs = |now: &u64| 1_000 + pauses * 100 <= *now || now.is_multiple_of(100);
         for now in (1_020..=1_600).step_by(20).filter(runs) {
             queue.on_tick(ms(now), LogRound::default());
         }
