@@ -18,6 +18,7 @@ use detcd_io::boot::{marker, rollback};
 use detcd_io::disk::Disk;
 use detcd_io::driver;
 use detcd_io::fault::Fault;
+use detcd_io::memory::Consumer;
 use detcd_io::peer::snapshot_receiver::SnapshotReceiver;
 use detcd_io::store::Store;
 use detcd_io::store::backend::Backend;
@@ -44,7 +45,7 @@ use crate::host::Runtime;
 /// Grace period for responses in flight to reach clients once no more requests are processed.
 const RESPONSE_GRACE_PERIOD: Duration = Duration::from_millis(500);
 const ALARM_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-const PENDING_WRITES_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const PENDING_REQUESTS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Why a member exited normally.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -278,13 +279,15 @@ async fn prepare_to_serve<B: Backend>(member: &ServerContext<B>, config: &Config
 async fn end_requests<B: Backend>(member: &ServerContext<B>, is_graceful: bool) {
     member.driver().begin_shutdown();
     if is_graceful {
-        // A client cannot retry a write whose outcome it does not know.
-        let writes_finished = async {
-            while 0 < member.driver().state().proposals_pending.load(Ordering::Relaxed) {
-                tokio::time::sleep(PENDING_WRITES_POLL_INTERVAL).await;
+        // A client cannot retry a write whose outcome it does not know, and many clients retry no read either.
+        let has_pending_writes = || 0 < member.driver().state().proposals_pending.load(Ordering::Relaxed);
+        let has_unsent_responses = || 0 < member.driver().memory().used(Consumer::Responses);
+        let requests_finished = async {
+            while has_pending_writes() || has_unsent_responses() {
+                tokio::time::sleep(PENDING_REQUESTS_POLL_INTERVAL).await;
             }
         };
-        let _ = tokio::time::timeout(member.limits().timeout, writes_finished).await;
+        let _ = tokio::time::timeout(member.limits().timeout, requests_finished).await;
     }
     tokio::time::sleep(RESPONSE_GRACE_PERIOD).await;
 }

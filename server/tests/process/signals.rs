@@ -188,6 +188,30 @@ async fn second_signal_does_not_interrupt_graceful_shutdown() {
     assert_eq!(member.wait().signal(), Some(Signal::SIGTERM as i32), "graceful exit by the first signal");
 }
 
+#[tokio::test]
+async fn graceful_shutdown_waits_for_a_response_that_is_being_sent() {
+    let directory = tempfile::tempdir().unwrap();
+    let test_dir = TestDir::new(directory.path());
+    let (mut member, mut client) = test_dir.start().await;
+    for number in 0..40 {
+        client.put(pb::PutRequest { value: vec![0; 1 << 20].into(), ..put(&format!("k{number}")) }).await.unwrap();
+    }
+    let address = format!("http://127.0.0.1:{}", test_dir.client_port);
+    let mut reader = pb::kv_client::KvClient::connect(address).await.unwrap().max_decoding_message_size(usize::MAX);
+    let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+    let mut chunks = reader.range_stream(all).await.unwrap().into_inner();
+    let mut keys = chunks.message().await.unwrap().unwrap().range_response.unwrap().kvs.len();
+
+    member.signal(Signal::SIGTERM);
+    // Longer than a member waits for clients that it owes nothing.
+    tokio::time::sleep(Duration::from_millis(1_500)).await;
+    while let Some(chunk) = chunks.message().await.unwrap() {
+        keys += chunk.range_response.unwrap().kvs.len();
+    }
+    assert_eq!(keys, 40);
+    assert_eq!(member.wait().signal(), Some(Signal::SIGTERM as i32));
+}
+
 /// A member that restarts itself for a repair is in the same state.
 #[tokio::test]
 async fn signal_during_startup_flushes_the_audit_log() {
