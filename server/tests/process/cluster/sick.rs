@@ -189,7 +189,7 @@ async fn login_that_times_out_on_a_stalled_member_is_retryable() {
     let (cluster, sick) = start_with_hung_leader().await;
     let leader = &cluster.nodes[cluster.leader_except(Some(sick)).await];
     // More than a follower receives before it has acknowledged the leader's first probe.
-    for _ in 0..2 {
+    for _ in 0..4 {
         leader.put("a", &"2".repeat(1_200_000)).await;
     }
     let mut auth = pb::auth_client::AuthClient::new(cluster.nodes[sick].channel.clone());
