@@ -54,6 +54,17 @@ fn member_that_keeps_losing_its_cpu_holds_writes_back_sooner() {
 }
 
 #[test]
+fn writes_pass_during_a_late_round_that_is_too_light_to_last_long() {
+    let passed = [90_000, 200_000].map(|bytes| {
+        let mut queue = WriteQueue::<()>::default();
+        queue.observe(ms(0), LogRound::default());
+        assert!(queue.admit(Write { bytes, ..write(0, 0, 2_000) }, Memory::Enough).is_some());
+        queue.admit(large_write(100), Memory::Enough).is_some()
+    });
+    assert_eq!(passed, [true, false]);
+}
+
+#[test]
 fn low_memory_rejects_only_the_heavy_client() {
     let mut queue = WriteQueue::default();
     let write = |client, number| Write { id: id(client, number), bytes: 100, arrived: ms(0), timeout: ms(2_000) };

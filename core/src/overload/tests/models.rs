@@ -134,6 +134,14 @@ fn window_follows_a_disk_that_loses_its_bandwidth() {
 }
 
 #[test]
+fn saturated_member_resumes_before_the_drain_interval_ends_if_its_syncs_slow_down() {
+    let sync = |now, size| Some(size + if now < 10_000 { 1 } else { 400 });
+    let model = Model::run(1, 7_000, |now, _| rate(now, 2_000), sync);
+    let served = model.served.iter().filter(|(_, at)| (ms(15_000)..ms(16_000)).contains(at)).count();
+    assert!(100 < served, "{served} writes, of which the light client has sent 20");
+}
+
+#[test]
 fn overload_with_a_stall_ends_without_collapse() {
     for members in [1, 3] {
         for (start, stall) in (2_000..4_000).step_by(130).zip([500, 1_500, 3_000].into_iter().cycle()) {
