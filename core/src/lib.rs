@@ -11,6 +11,7 @@
 //! - `types`: types shared by all modules
 //! - [`raft`]: Raft consensus
 //! - `redial`: when a peer stream is dialed again
+//! - `silent_leader`: when a follower stops forwarding writes
 //! - `mvcc`: the multi-version key-value store
 //! - `lease`: key expiry
 //! - `auth`: users, roles and permissions
@@ -64,6 +65,8 @@ pub mod quota;
 pub mod raft;
 #[doc(hidden)]
 pub mod redial;
+#[doc(hidden)]
+pub mod silent_leader;
 #[doc(hidden)]
 pub mod types;
 #[doc(hidden)]

@@ -14,7 +14,7 @@ pub enum Policy {
     ClientDiversion,
     /// Makes a sick member give up leadership, and delay its campaigns.
     LeaderHandover,
-    /// Starts an election as soon as the leader refuses connections.
+    /// Starts an election as soon as the leader refuses connections, and forwards no more writes to a silent leader.
     FastFailover,
     /// Slows defragmentation and snapshots down under load.
     MaintenancePacing,

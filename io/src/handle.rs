@@ -334,7 +334,7 @@ impl DriverHandle {
     /// [`ProposeError`].
     pub async fn flush(&self) -> Result<(), ProposeError> {
         let (responder, response) = oneshot::channel();
-        send(&self.requests, Request::Flush { responder }).await?;
+        send(&self.reads, Request::Flush { responder }).await?;
         self.receive(response).await
     }
 
@@ -533,7 +533,7 @@ mod tests {
             RequestIds::new(MemberId(1), 0),
             memory,
         );
-        let mut both = pin!(async { tokio::join!(driver.flush(), driver.vitals()) });
+        let mut both = pin!(async { tokio::join!(driver.progress(MemberId(1)), driver.vitals()) });
         assert!(both.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
         queue.close();
         assert!(both.poll(&mut Context::from_waker(Waker::noop())).is_ready());

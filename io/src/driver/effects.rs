@@ -70,6 +70,7 @@ impl<B: Backend> Driver<B> {
                     match &message {
                         Message::Heartbeat { .. } => self.check_heartbeat_delay(to, now),
                         Message::VoteRequest { term, cause, .. } => self.log_campaign(*term, *cause),
+                        Message::Propose { .. } => self.timers.silent_leader.on_forwarded(to, now - self.timers.epoch),
                         _ => {}
                     }
                     self.timers.idle.on_message(&message);

@@ -1,5 +1,5 @@
-//! Supplies the clock and the transport's evidence to [`detcd_core::raft::failover`] and
-//! [`detcd_core::raft::campaign`].
+//! Supplies the clock and the transport's evidence to [`detcd_core::raft::failover`],
+//! [`detcd_core::raft::campaign`] and [`detcd_core::silent_leader`].
 
 use detcd_core::ids::MemberId;
 use detcd_core::policy::Policy;
@@ -8,6 +8,7 @@ use detcd_core::raft::role::Role;
 use super::Driver;
 use crate::clock::Instant;
 use crate::marks::Mark;
+use crate::peer::PeerProgram;
 use crate::store::backend::Backend;
 
 impl<B: Backend> Driver<B> {
@@ -26,6 +27,15 @@ impl<B: Backend> Driver<B> {
             Mark::FastFailoverStarted.hit();
             tracing::info!(leader = %member, "leader refused a reconnect; starting fast failover");
         }
+    }
+
+    /// Whether proposals stay in their queue, because the leader has fallen silent. An etcd leader is silent during
+    /// each of its fsyncs, and a write that waited for the end of one would miss the next.
+    pub(super) fn waits_for_silent_leader(&self) -> bool {
+        let Some(leader) = self.raft.leader().filter(|_| !self.raft.is_leader()) else { return false };
+        self.timers.silent_leader.holds_writes(leader, self.timers.epoch.elapsed())
+            && self.handle.state().policies().is_enabled(Policy::FastFailover)
+            && self.network.transport().capabilities(leader).program == PeerProgram::Detcd
     }
 
     /// Lets a candidate ask the voters that have connected since its last round. The health monitor's polls start a

@@ -28,10 +28,10 @@ impl<B: Backend> Driver<B> {
             self.on_request(read, limits::UNAPPLIED_MAX, now);
         }
         if self.durability.accepts_proposals(&self.raft) {
+            let is_queue_open = !self.waits_for_silent_leader();
             for _ in 0..limits::REQUESTS_PER_STEP {
-                let Some(request) = self.durability.first_request.take().or_else(|| self.queues.next_request()) else {
-                    break;
-                };
+                let next_in_queue = || is_queue_open.then(|| self.queues.next_request())?;
+                let Some(request) = self.durability.first_request.take().or_else(next_in_queue) else { break };
                 if !matches!(&request, Request::Propose { responder, .. } if responder.is_closed()) {
                     self.on_request(request, limits::UNAPPLIED_MAX, now);
                 }

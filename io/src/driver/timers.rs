@@ -7,6 +7,7 @@ use detcd_core::ids::MemberId;
 use detcd_core::raft::campaign::CampaignPacer;
 use detcd_core::raft::failover::Failover;
 use detcd_core::raft::{Delay, Timer};
+use detcd_core::silent_leader::SilentLeader;
 
 use super::idle::IdleDetector;
 use super::vitals::Meters;
@@ -28,8 +29,9 @@ pub(super) struct Timers {
     /// When each voter had connected, as of this member's latest campaign.
     pub(super) connections: BTreeMap<MemberId, Instant>,
     pub(super) failover: Failover,
+    pub(super) silent_leader: SilentLeader,
     pub(super) meters: Meters,
-    /// The origin of the times in `failover` and `meters`.
+    /// The origin of the times in `failover`, `silent_leader` and `meters`.
     pub(super) epoch: Instant,
     /// Wakes the driver at its earliest deadline.
     pub(super) wakeup: DeadlineTimer,
@@ -49,6 +51,7 @@ impl Timers {
             campaigns: CampaignPacer::default(),
             connections: BTreeMap::new(),
             failover: Failover::new(tick),
+            silent_leader: SilentLeader::new(tick, election_timeout),
             meters: Meters::default(),
             epoch: Instant::now(),
             wakeup: DeadlineTimer::default(),

@@ -41,6 +41,7 @@ impl<B: Backend> Driver<B> {
     /// Passes a peer's message to Raft, unless it is held or there is no disk space for it.
     pub(super) fn on_message(&mut self, from: MemberId, message: Message) -> Result<(), Fault> {
         let is_admitted = self.admit_message(from, &message) && !self.ignores_message(&message);
+        self.timers.silent_leader.on_message(from);
         let held = &mut self.network.held;
         let now = held.epoch.elapsed();
         held.absence.on_message(now);

@@ -21,7 +21,7 @@ const BUSY_PROPOSALS: usize = 2;
 /// The request queues and the shutdown signal.
 pub(super) struct Queues {
     requests: mpsc::Receiver<Request>,
-    /// Linearizable reads need no disk, so they must not wait behind proposals while the WAL or the Raft log is full.
+    /// Linearizable reads and flushes add nothing to the log, so they must not wait behind proposals that are held back.
     reads: mpsc::Receiver<Request>,
     urgent: mpsc::Receiver<Request>,
     stop: oneshot::Receiver<()>,
@@ -87,7 +87,7 @@ impl<B: Backend> Driver<B> {
             self.removal_deadline(),
         ];
         let deadline = deadlines.into_iter().flatten().min();
-        let accepts_proposals = self.durability.accepts_proposals(&self.raft);
+        let accepts_proposals = self.durability.accepts_proposals(&self.raft) && !self.waits_for_silent_leader();
         let has_writes = self.durability.has_urgent_writes();
         let admits_entries = self.admits_peer_entries();
         let Queues { requests, reads, urgent, stop, log } = &mut self.queues;

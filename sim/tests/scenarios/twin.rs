@@ -484,3 +484,14 @@ fn client_that_is_better_off_is_counted_and_is_no_finding() {
     let comparison = compare(&situation, Policies::ALL_ENABLED).unwrap();
     assert_eq!((comparison.findings.len(), comparison.better_off), (0, 1));
 }
+
+/// The writes that a follower forwards to a hung leader are lost, so it must keep them for the next leader.
+#[test]
+fn follower_loses_fewer_writes_to_a_hung_leader() {
+    let writer = client(GO, Some(1), Work::Writes { per_second: 100, value_bytes: 10 });
+    for fault in [Fault::Paused { member: 0 }, Fault::Isolated { member: 0 }] {
+        let situation = three_members(4_000, &[spell(1_000, 19_000, fault)], std::slice::from_ref(&writer));
+        let comparison = compare(&situation, Policies::ALL_ENABLED).unwrap();
+        assert_eq!((comparison.findings.len(), comparison.better_off), (0, 1), "{situation}");
+    }
+}
