@@ -21,7 +21,7 @@ const BUSY_PROPOSALS: usize = 2;
 /// The request queues and the shutdown signal.
 pub(super) struct Queues {
     requests: mpsc::Receiver<Request>,
-    /// Linearizable reads and flushes add nothing to the log, so they must not wait behind proposals that are held back.
+    /// Linearizable reads and flushes add nothing to the log, so they must not wait behind queued proposals.
     reads: mpsc::Receiver<Request>,
     urgent: mpsc::Receiver<Request>,
     stop: oneshot::Receiver<()>,
