@@ -173,7 +173,7 @@ async fn writes_that_were_forwarded_to_a_paused_leader_are_applied_once_by_its_s
     let cluster = Cluster::start_with_flags(3, &["--election-timeout=2000"]).await;
     let (paused, follower) = (cluster.leader().await, &cluster.nodes[cluster.follower().await]);
     let before = follower.put("a", "0").await;
-    cluster.nodes[paused].signal(Signal::SIGSTOP);
+    cluster.nodes[paused].pause();
     let put = async |_| follower.kv().put(pb::PutRequest { key: "a".into(), ..Default::default() }).await;
     let resume = async {
         cluster.leader_except(Some(paused)).await;
