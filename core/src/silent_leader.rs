@@ -4,9 +4,10 @@
 //! hangs or is cut off, every write that is forwarded during the election timeout is therefore lost, and its client
 //! waits for a timeout. A write that the follower still has can go to the next leader instead.
 //!
-//! A leader answers a forwarded write with an append, and a busy one also sends a heartbeat in every interval. So if
-//! it sends nothing for a heartbeat interval after a write was forwarded, the follower holds further writes back. They
-//! lose little by waiting: a leader that is only late releases them with its next message.
+//! A leader answers a forwarded write with an append. So if it sends nothing for as long as the follower's last write
+//! took in total, the follower holds further writes back. That time includes a round trip, so a leader that is merely
+//! far away is not silent. The writes lose little by waiting: a leader that is only late releases them with its next
+//! message.
 //!
 //! Invariant: writes are held for a bounded time. A voter forgets a silent leader at its election timeout, but a
 //! learner does not, and other requests may wait behind the writes.
@@ -17,6 +18,10 @@ use crate::ids::MemberId;
 
 /// The longest silence for which writes are held, in election timeouts. A voter's random timeout is no longer.
 const SILENCE_TIMEOUTS_MAX: u32 = 2;
+/// A silence of less than the heartbeat interval divided by this is usual on a busy machine, however fast writes are.
+const SHORT_SILENCE_DIVISOR: u32 = 10;
+/// Even an idle leader sends a heartbeat within this many intervals, however slow writes are.
+const IDLE_HEARTBEAT_INTERVALS: u32 = 2;
 
 #[derive(Clone, Copy, Debug)]
 enum State {
@@ -31,13 +36,20 @@ enum State {
 pub struct SilentLeader {
     heartbeat_interval: Duration,
     election_timeout: Duration,
+    /// How long this member's last write took, from its proposal until it was applied.
+    write_latency: Duration,
     state: State,
 }
 
 impl SilentLeader {
     #[must_use]
     pub const fn new(heartbeat_interval: Duration, election_timeout: Duration) -> Self {
-        Self { heartbeat_interval, election_timeout, state: State::Answered }
+        Self { heartbeat_interval, election_timeout, write_latency: Duration::MAX, state: State::Answered }
+    }
+
+    /// Records that one of this member's writes was applied, `latency` after it was proposed.
+    pub const fn on_applied(&mut self, latency: Duration) {
+        self.write_latency = latency;
     }
 
     /// Records that a write was forwarded to `leader`.
@@ -57,8 +69,14 @@ impl SilentLeader {
     /// Whether writes wait instead of being forwarded to `leader`.
     #[must_use]
     pub fn holds_writes(&self, leader: MemberId, now: Duration) -> bool {
-        let held_silences = self.heartbeat_interval..self.election_timeout * SILENCE_TIMEOUTS_MAX;
-        self.unanswered_since(leader).is_some_and(|since| held_silences.contains(&now.saturating_sub(since)))
+        let Some(since) = self.unanswered_since(leader) else { return false };
+        let held_silences = self.usual_silence_max()..self.election_timeout * SILENCE_TIMEOUTS_MAX;
+        held_silences.contains(&now.saturating_sub(since))
+    }
+
+    fn usual_silence_max(&self) -> Duration {
+        let interval = self.heartbeat_interval;
+        self.write_latency.clamp(interval / SHORT_SILENCE_DIVISOR, interval * IDLE_HEARTBEAT_INTERVALS)
     }
 
     fn unanswered_since(&self, member: MemberId) -> Option<Duration> {
@@ -81,11 +99,24 @@ mod tests {
     }
 
     fn follower() -> SilentLeader {
-        SilentLeader::new(ms(100), ms(1_000))
+        let mut follower = SilentLeader::new(ms(100), ms(1_000));
+        follower.on_applied(ms(100));
+        follower
     }
 
     #[test]
-    fn writes_are_held_from_one_heartbeat_interval_after_the_first_unanswered_one_for_a_bounded_time() {
+    fn usual_silence_follows_the_last_write_within_limits() {
+        let first_held = [None, Some(1), Some(60), Some(5_000)].map(|latency| {
+            let mut follower = SilentLeader::new(ms(100), ms(1_000));
+            latency.into_iter().for_each(|latency| follower.on_applied(ms(latency)));
+            follower.on_forwarded(LEADER, ms(0));
+            (0..1_000).find(|now| follower.holds_writes(LEADER, ms(*now)))
+        });
+        assert_eq!(first_held, [200, 10, 60, 200].map(Some));
+    }
+
+    #[test]
+    fn silence_counts_from_the_first_unanswered_write_and_holds_others_for_a_bounded_time() {
         let mut follower = follower();
         assert!(!follower.holds_writes(LEADER, ms(500)), "an idle leader owes no answer");
         follower.on_forwarded(LEADER, ms(500));
@@ -105,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_leader_gets_its_own_heartbeat_interval() {
+    fn silence_of_the_next_leader_counts_from_its_own_first_write() {
         let mut follower = follower();
         follower.on_forwarded(LEADER, ms(0));
         assert!(!follower.holds_writes(OTHER, ms(300)));

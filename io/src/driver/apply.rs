@@ -46,7 +46,9 @@ impl<B: Backend> Driver<B> {
             let applied = self.durability.store.applied();
             self.handle.state().set_applied(applied.index, applied.term);
             for (ticket, response) in self.apply_report.responses.drain(..) {
-                self.pending.respond(ticket, response, now);
+                if let Some(latency) = self.pending.respond(ticket, response, now) {
+                    self.timers.silent_leader.on_applied(latency);
+                }
             }
         }
         if mutated!(ReadsWaitForBatch) && self.durability.commit_deadline().is_some() {

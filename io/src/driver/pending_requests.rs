@@ -109,13 +109,13 @@ impl PendingRequests {
         }
     }
 
-    /// Responds to the applied proposal `ticket`. Tickets of other members are ignored.
-    pub(super) fn respond(&mut self, ticket: Ticket, mut respond: Applied, now: Instant) {
-        if let Some((responder, dequeued)) = self.proposals.remove(&ticket) {
-            respond.times = Some(self.milestones.times(respond.index, dequeued, now));
-            // The request may have been cancelled.
-            let _ = responder.send(Ok(respond));
-        }
+    /// Responds to the applied proposal `ticket`, and returns how long it took. Tickets of other members are ignored.
+    pub(super) fn respond(&mut self, ticket: Ticket, mut respond: Applied, now: Instant) -> Option<Duration> {
+        let (responder, dequeued) = self.proposals.remove(&ticket)?;
+        respond.times = Some(self.milestones.times(respond.index, dequeued, now));
+        // The request may have been cancelled.
+        let _ = responder.send(Ok(respond));
+        Some(now - dequeued)
     }
 
     /// Fails the proposal or ReadIndex request `ticket`, which Raft rejected.
