@@ -31,6 +31,8 @@ pub struct MemberState {
     applied: AtomicU64,
     applied_term: AtomicU64,
     log_load: AtomicU64,
+    /// See [`LogRound::leaders_found`].
+    leaders_found: AtomicU64,
     has_only_bootstrap_entries: AtomicBool,
     leading: LeaderState,
     disk: DiskState,
@@ -103,7 +105,8 @@ impl MemberState {
     /// What the next commit waits for.
     pub fn log_round(&self) -> LogRound {
         let load = LogLoad(self.log_load.load(Ordering::Relaxed));
-        LogRound { commit: self.committed.load(Ordering::Relaxed), load }
+        let leaders_found = self.leaders_found.load(Ordering::Relaxed);
+        LogRound { commit: self.committed.load(Ordering::Relaxed), load, leaders_found }
     }
 
     pub(crate) fn set_log_load(&self, load: LogLoad) {
@@ -211,6 +214,9 @@ impl MemberState {
             self.has_only_bootstrap_entries.store(durable_term == BOOTSTRAP_TERM, Ordering::Release);
         }
         self.term.store(term, Ordering::Relaxed);
+        if raft.leader().is_some() && raft.leader() != self.leader() {
+            self.leaders_found.fetch_add(1, Ordering::Relaxed);
+        }
         self.leader.store(raw_id(raft.leader()), Ordering::Relaxed);
         let leader_term = if raft.is_leader() { term } else { 0 };
         if self.leading.term.swap(leader_term, Ordering::AcqRel) != leader_term {

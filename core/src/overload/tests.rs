@@ -53,6 +53,18 @@ fn member_that_keeps_losing_its_cpu_holds_writes_back_sooner() {
     assert_eq!(passed, [true, true, false]);
 }
 
+/// A leader has appended a burst while it was cut off. Those proposals are lost, so they will never complete.
+#[test]
+fn proposals_to_a_former_leader_hold_no_write_back() {
+    let passed = [0, 1].map(|leaders_found| {
+        let mut queue = WriteQueue::<()>::default();
+        assert!((0..2_000).all(|_| queue.admit(write(0, 0, 2_000), Memory::Enough).is_some()));
+        queue.observe(ms(8_000), LogRound { leaders_found, ..LogRound::default() });
+        queue.admit(large_write(8_000), Memory::Enough).is_some()
+    });
+    assert_eq!(passed, [false, true]);
+}
+
 #[test]
 fn writes_pass_during_a_late_round_that_is_too_light_to_last_long() {
     let passed = [90_000, 200_000].map(|bytes| {
@@ -121,7 +133,7 @@ fn small_write_does_not_wait_for_a_single_burst_to_drain() {
 fn more_small_writes_pass_at_once_while_the_log_is_idle() {
     let passed = [LogLoad(0), LogLoad(201_000)].map(|load| {
         let (mut queue, _) = blocked_queue();
-        queue.observe(ms(60), LogRound { commit: 0, load });
+        queue.observe(ms(60), LogRound { load, ..LogRound::default() });
         let retry = Write { bytes: 3_000, ..write(LIGHT, 60, 1_000) };
         (0..100).filter(|_| queue.admit(retry, Memory::Enough).is_some()).count()
     });

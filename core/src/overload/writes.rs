@@ -82,6 +82,8 @@ impl LogLoad {
 pub struct LogRound {
     pub commit: u64,
     pub load: LogLoad,
+    /// How often this member has found a leader, after it had another one or none.
+    pub leaders_found: u64,
 }
 
 /// How much of the memory for requests is left.
@@ -134,6 +136,8 @@ pub struct WriteQueue<T> {
     bypass_full_at: Duration,
     /// `None` while no ticks are needed. A tick that is overdue shows that the member gets no CPU.
     tick_due: Option<Duration>,
+    /// As of the last [`LogRound`].
+    leaders_found: u64,
 }
 
 impl<T> Default for WriteQueue<T> {
@@ -148,6 +152,7 @@ impl<T> Default for WriteQueue<T> {
             joined_at: Duration::ZERO,
             bypass_full_at: Duration::ZERO,
             tick_due: None,
+            leaders_found: 0,
         }
     }
 }
@@ -301,7 +306,10 @@ impl<T> WriteQueue<T> {
     pub fn observe(&mut self, now: Duration, log_round: LogRound) {
         self.check_starvation(now);
         let is_backlog_small = self.queue.cost <= STALL_BACKLOG_MAX;
-        if is_backlog_small && self.window.ends_stall(now, log_round.commit, SHORT_STALL_MAX) {
+        let has_new_leader = self.leaders_found < log_round.leaders_found;
+        self.leaders_found = self.leaders_found.max(log_round.leaders_found);
+        let has_stall_ended = has_new_leader || self.window.ends_stall(now, log_round.commit, SHORT_STALL_MAX);
+        if has_stall_ended && is_backlog_small && self.window.is_unsaturated() {
             // The proposals from before the stall may be lost, and the writes have not waited because of any load.
             self.window.forget_load(now);
             if 0 < self.waiting() {

@@ -495,3 +495,9 @@ fn follower_loses_fewer_writes_to_a_hung_leader() {
         assert_eq!((comparison.findings.len(), comparison.better_off), (0, 1), "{situation}");
     }
 }
+
+/// The leader is cut off during a burst, and all syncs then take 2 s. A write that waits for one more round times out.
+#[test]
+fn writes_that_were_lost_with_the_leadership_hold_no_others_back() {
+    assert_no_harm(&Situation::draw(84_906));
+}

@@ -35,7 +35,10 @@ impl Model {
         model.members.resize_with(members, WriteQueue::default);
         for now in 0..END {
             let load = LogLoad::of(batch.len() as u64, || 1_000 * batch.len() as u64);
-            model.members.iter_mut().for_each(|queue| queue.observe(ms(now), LogRound { commit: model.commits, load }));
+            model
+                .members
+                .iter_mut()
+                .for_each(|queue| queue.observe(ms(now), LogRound { commit: model.commits, load, leaders_found: 0 }));
             let heavy = (0..arrivals(now, model.open.len() as u64)).map(|index| ((now + index) % 6) as u16);
             for client in heavy.chain((now % 50 == 0).then_some(LIGHT)) {
                 number += 1;
@@ -411,7 +414,7 @@ fn peak_apply_backlog(apply: u64, arrivals: impl Fn(u64) -> u64) -> usize {
         let heavy = (0..arrivals(now)).map(|index| (((now + index) % 6) as u16, 1_000));
         let mut verdicts = Vec::new();
         let load = if log.is_empty() { LogLoad::default() } else { LogLoad::HEAVY };
-        queue.observe(ms(now), LogRound { commit: number, load });
+        queue.observe(ms(now), LogRound { commit: number, load, leaders_found: 0 });
         for (client, timeout) in heavy.chain((!open.contains_key(&light)).then_some((LIGHT, 25_000))) {
             number += 1;
             light = if client == LIGHT { number } else { light };

@@ -95,11 +95,11 @@ fn is_light(round: Round, duration: Duration) -> bool {
 }
 
 impl Window {
-    /// Whether this commit index ends a delay of at least `duration_min` that no load explains, such as an election.
+    /// Whether this commit index ends a delay of at least `duration_min` that no load explains.
     pub(in crate::overload) fn ends_stall(&self, now: Duration, commit: u64, duration_min: Duration) -> bool {
         let duration = self.time_without_progress(now);
         let has_committed = commit != self.log.commit;
-        has_committed && duration_min <= duration && is_light(self.pipeline.round(), duration) && self.is_unsaturated()
+        has_committed && duration_min <= duration && is_light(self.pipeline.round(), duration)
     }
 
     /// Whether the time that a round has taken so far is base latency.
