@@ -178,6 +178,13 @@ var pins = append([]pin{
 		},
 		Clients: slices.Repeat([]Client{{Library: Go, Route: OneMemberThenAll, Member: 1, Work: Work{Kind: BusyWatch, Count: 1}}}, 6),
 	}},
+	{"sick/uploads-as-the-leader-hangs", "", Situation{
+		Cluster: three, Load: 12 * second, Spells: []Spell{{Start: 600 * ms, Length: 11 * second, Fault: Paused}},
+		Clients: []Client{{
+			Library: Go, Route: OneMember, Member: 1, BytesPerSecond: 5_000_000,
+			Work: Work{Kind: Import, Count: 180, Workers: 180, Bytes: 83_000, Start: 300 * ms},
+		}},
+	}},
 	{"sick/only-member-restarts-on-a-slow-disk", "", Situation{
 		Cluster: Cluster{Members: 1}, Load: 30 * second,
 		Spells: []Spell{{Length: 30 * second, Fault: SlowDisks, Fsync: 1450 * ms}, {Start: 3 * second, Length: 150 * ms, Fault: Stopped}},
