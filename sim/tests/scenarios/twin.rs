@@ -493,6 +493,8 @@ fn follower_loses_fewer_writes_to_a_hung_leader() {
         let situation = three_members(4_000, &[spell(1_000, 19_000, fault)], std::slice::from_ref(&writer));
         let comparison = compare(&situation, Policies::ALL_ENABLED).unwrap();
         assert_eq!((comparison.findings.len(), comparison.better_off), (0, 1), "{situation}");
+        let by_other_policies = compare(&situation, Policies::ALL_ENABLED.without(Policy::FastFailover)).unwrap();
+        assert_eq!(by_other_policies.better_off, 0, "{situation}");
     }
 }
 
