@@ -218,7 +218,7 @@ async fn canceled_deletes_count_until_they_are_applied() {
     let leader = cluster.leader().await;
     let (node, follower) = (&cluster.nodes[leader], &cluster.nodes[1 - leader]);
     let keys = fill(node).await;
-    follower.signal(Signal::SIGSTOP);
+    follower.pause();
     for part in 0..50 {
         let delete = delete(node, keys / 50 * part, keys / 50 * (part + 1));
         let _ = tokio::time::timeout(Duration::from_millis(30), delete).await;

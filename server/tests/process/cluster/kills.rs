@@ -17,7 +17,7 @@ async fn killing_or_pausing_leaders_under_load_loses_no_writes() {
         let leader = cluster.leader().await;
         if round % 3 == 1 {
             // A paused leader does not know that it was deposed. It must not serve stale reads when it resumes.
-            cluster.nodes[leader].signal(Signal::SIGSTOP);
+            cluster.nodes[leader].pause();
             tokio::time::sleep(Duration::from_secs(3)).await;
             cluster.leader_except(Some(leader)).await;
             cluster.nodes[leader].signal(Signal::SIGCONT);

@@ -192,7 +192,7 @@ async fn move_leader_tries_again_after_the_transferee_was_too_slow() {
     let cluster = Cluster::start(3).await;
     let (leader, target) = (&cluster.nodes[cluster.leader().await], &cluster.nodes[cluster.follower().await]);
     let request = pb::MoveLeaderRequest { target_id: target.id().await };
-    target.signal(Signal::SIGSTOP);
+    target.pause();
     leader.put("missed", "by the transferee").await;
     let mut maintenance = leader.maintenance();
     let transfer = tokio::spawn(async move { maintenance.move_leader(request).await });
