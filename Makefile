@@ -347,9 +347,9 @@ install-test: ## Test make install, make package and cargo install (WITH_CARGO)
 
 ##@ Benchmark
 
-bench: build ## Compare with ETCD, and update docs/performance.md (ROUNDS, DATASET); with ROWS or OUT, only write a report
+bench: build ## Compare with ETCD, and update docs/performance.md (ROUNDS, DATASET, ONLY); with ROWS or OUT, only write a report
 ifeq ($(if $(ETCD),$(ROWS)$(OUT),no etcd),)
-	$(PUBLISH)
+	$(PUBLISH) $(if $(ONLY),--only $(ONLY))
 else
 	mkdir -p $(dir $(BENCH_REPORT))
 	$(RELEASE)/detcd-bench --detcd $(RELEASE)/detcd --floor $(RELEASE)/detcd-floor $(if $(ETCD),--etcd $(ETCD)) --rounds $(ROUNDS) $(if $(ROWS),--rows '$(ROWS)') $(if $(DATASET),--dataset $(DATASET)) --out $(BENCH_REPORT)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 Row = Sequence[str]
 
+PERFORMANCE = Path("docs/performance.md")
 SERVERS = ["detcd", "etcd"]
 CLUSTERS = ["ddd", "eee"]
 # Each figure's label, and the part and the first cells of its row in the reports.
@@ -51,6 +52,40 @@ KUBERNETES = [
     "list in pages of 500, s",
     "cold start after a crash, s",
 ]
+# The parts that have a table of their own, under the part's name. Each figure's label, scenario and name in the report.
+OWN_TABLES = {
+    "quiet": {
+        "CPU of an idle single member, % of a core": ("single idle", "% of a core"),
+        "CPU of an idle member of three, % of a core": ("cluster idle", "% of a core, per member"),
+        "CPU under light load, % of a core": ("light load", "% of a core"),
+        "Written under light load, KiB/s": ("light load", "written, KiB/s"),
+        "Device flushes per second under light load": ("light load", "device flushes/s"),
+        "Data directory with 3 MB of data, MiB": ("light load", "data directory, MiB"),
+    },
+    "wide-watches": {
+        f"{label}: {figure}": (scenario, name)
+        for label, scenario in [
+            ("Fixed rate", "wide watches at a fixed rate"),
+            ("Closed loop", "wide watches in a closed loop"),
+        ]
+        for figure, name in [
+            ("puts per second", "puts/s"),
+            ("put p99, ms", "put p99 ms"),
+            ("watch p99, ms", "put to event p99 ms"),
+        ]
+    },
+    "key-watchers": {
+        "Watch p99 with 100,000 watchers of one key each, ms": ("watchers of one key each", "put to event p99 ms"),
+        "Watch p99 with 10,000 watchers of the same key, ms": ("watchers of the same key", "put to event p99 ms"),
+    },
+    "fixed-rate": {
+        "Requests per second, of 10,000 offered": ("cluster fixed rate", "requests/s"),
+        "Put p50, ms": ("cluster fixed rate", "put p50 ms"),
+        "Put p99, ms": ("cluster fixed rate", "put p99 ms"),
+        "Linearizable get p50, ms": ("cluster fixed rate", "range p50 ms"),
+        "Linearizable get p99, ms": ("cluster fixed rate", "range p99 ms"),
+    },
+}
 HEADLINES = {
     "Kubernetes load of 5,000 nodes with few pods: pod write p50, ms": ("few-pods", "pod write p50, ms"),
     "p99 of those writes, with a compaction every 15 s, ms": ("few-pods", "pod write p99, ms"),
@@ -158,10 +193,29 @@ def run_summary(reports: Reports, commit: str) -> str:
     return f"- Commit {commit}, beside etcd {etcd}\n- {machine}, {int(memory) / 1024:.0f} GiB of memory\n- `ROUNDS={rounds}`"
 
 
+def own_table(reports: Reports, part: str, commit: str) -> str:
+    """Names its build and machine, because it can be published without the rest of the page."""
+    rows = [[label, *reports.cells(part, *source)[:2]] for label, source in OWN_TABLES[part].items()]
+    for label, *cells in rows:
+        if not all(re.fullmatch(r"[\d.]+", cell) for cell in cells):
+            raise MissingFigure(part, label)
+    etcd, cores = reports.find(part, r"^- etcd: \D*(.*)"), reports.find(part, r"^- (\d+ cores)")
+    return f"{table('Figure | detcd | etcd', rows)}\n\nCommit {commit}, beside etcd {etcd}, on {cores}."
+
+
+def write_own_table(reports: Reports, part: str, commit: str) -> None:
+    text, page = own_table(reports, part, commit), PERFORMANCE.read_text()
+    print(text)
+    if f"<!-- {part} -->" not in page:
+        print(f"{PERFORMANCE} is unchanged, because it has no comment <!-- {part} -->.")
+    PERFORMANCE.write_text(filled(page, {part: text}))
+
+
 def filled(page: str, tables: dict[str, str]) -> str:
+    """Leaves the page's other tables as they are."""
     return re.sub(
-        r"<!-- (\w+) -->\n.*?<!-- end -->",
-        lambda match: f"<!-- {match[1]} -->\n\n{tables[match[1]]}\n\n<!-- end -->",
+        r"<!-- ([\w-]+) -->\n.*?<!-- end -->",
+        lambda match: f"<!-- {match[1]} -->\n\n{tables[match[1]]}\n\n<!-- end -->" if match[1] in tables else match[0],
         page,
         flags=re.DOTALL,
     )
@@ -187,8 +241,8 @@ def write_pages(reports: Reports, commit: str) -> None:
             overload_rows(reports),
         ),
         "leases": table("Figure | detcd | etcd", lease_rows(reports)),
-    }
-    for page in [Path("docs/performance.md"), Path("README.md")]:
+    } | {part: own_table(reports, part, commit) for part in OWN_TABLES}
+    for page in [PERFORMANCE, Path("README.md")]:
         page.write_text(filled(page.read_text(), tables))
     clients = {"1": "1 client"}
     bars = [[f"{row[0]}, {clients.get(row[1], row[1] + ' clients')}", *row[6:]] for row in requests]

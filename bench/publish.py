@@ -1,7 +1,8 @@
 """Measures one commit beside etcd, and writes the figures into docs/performance.md and the README.
 
 `make bench` runs it. Each part's report stays in target/bench, so an interrupted run resumes. The pages change only
-once this build has all parts, so they never mix builds.
+once this build has all parts, so they never mix builds. The exception is `--only` with a part that has a table of its
+own: that table changes at once, and names its commit.
 """
 
 import argparse
@@ -12,7 +13,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from pages import MissingFigure, Reports, write_pages
+from pages import OWN_TABLES, MissingFigure, Reports, write_own_table, write_pages
 
 REQUESTS = "put 1,linearizable 1,serializable 100,txn 100,mixed 90,lease keep-alive,audit log,cluster put"
 KUBERNETES = "--rows 'kubernetes load' --no-relists --no-backup"
@@ -28,6 +29,10 @@ def commands(programs: Path, etcd: Path, rounds: int, dataset: int) -> dict[str,
     return {
         "requests": f"{both} --rounds {rounds} --rows '{REQUESTS}'",
         "maintenance": f"{both} --rounds 1 --rows 'store,during defragmentation,during snapshot,cluster failover'",
+        "quiet": f"{both} --rounds 1 --seconds 30 --rows 'single idle,cluster idle,light load'",
+        "wide-watches": f"{both} --rounds 1 --seconds 15 --rows 'wide watches'",
+        "key-watchers": f"{both} --rounds {rounds} --seconds 10 --rows 'watchers of'",
+        "fixed-rate": f"{both} --rounds {rounds} --seconds 10 --rows 'cluster fixed rate'",
         "few-pods": f"{both} {KUBERNETES} --pods 30000 --pod-rate 100 --event-rate 20 --duration 60",
         "5000-nodes": f"{alone} --rows 'kubernetes load' --duration 90",
         "100000-nodes": f"{alone} {KUBERNETES} --profile 100000 --duration 120",
@@ -81,14 +86,18 @@ def main() -> None:
     for part in due:
         measure(parts[part], reports[part])
     failed = [part for part in (due if args.only else parts) if has_failed(reports[part])]
-    if missing := [part for part, report in reports.items() if not report.exists()]:
-        print(f"The reports are in {directory}. The pages are unchanged, because it lacks {', '.join(missing)}.")
-        print("To reuse the reports of an earlier run, pass the same ETCD, ROUNDS and DATASET.")
-    else:
-        try:
-            write_pages(Reports({part: report.read_text() for part, report in reports.items()}), args.commit)
-        except MissingFigure as error:
-            sys.exit(f"{reports[error.part]} lacks {error.figure}; delete it, and repeat the command")
+    missing = [part for part, report in reports.items() if not report.exists()]
+    measured = Reports({part: report.read_text() for part, report in reports.items() if report.exists()})
+    try:
+        if not missing:
+            write_pages(measured, args.commit)
+        elif args.only in OWN_TABLES:
+            write_own_table(measured, args.only, args.commit)
+        else:
+            print(f"The reports are in {directory}. The pages are unchanged, because it lacks {', '.join(missing)}.")
+            print("To reuse the reports of an earlier run, pass the same ETCD, ROUNDS and DATASET.")
+    except MissingFigure as error:
+        sys.exit(f"{reports[error.part]} lacks {error.figure}; delete it, and repeat the command")
     if failed:
         sys.exit(f"these parts failed or missed a goal: {', '.join(failed)}")
 

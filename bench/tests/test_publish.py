@@ -35,11 +35,27 @@ class PublishTest(unittest.TestCase):
         return measure.call_count
 
     def test_report_is_reused_only_with_the_same_settings_and_programs(self):
-        self.assertEqual([self.measured_parts(), self.measured_parts(), self.measured_parts("--rounds=9")], [8, 0, 1])
+        self.assertEqual([self.measured_parts(), self.measured_parts(), self.measured_parts("--rounds=9")], [12, 0, 3])
         self.install("etcd", "# rebuilt")
-        self.assertEqual(self.measured_parts(), 3)
+        self.assertEqual(self.measured_parts(), 7)
         self.install("detcd", "# rebuilt")
-        self.assertEqual(self.measured_parts(), 8)
+        self.assertEqual(self.measured_parts(), 12)
+
+    def test_part_with_its_own_table_is_published_alone(self):
+        Path("docs").mkdir()
+        page, other = Path("docs/performance.md"), "<!-- sick -->\nold\n<!-- end -->\n"
+        page.write_text(f"<!-- key-watchers -->\n<!-- end -->\n{other}")
+        report = """- 2 cores
+- etcd: etcd Version: 3.7.5
+| watchers of one key each | put to event p99 ms | 2.00 (1.00–3.00) | 7.00 (6.00–8.00) |
+| watchers of the same key | put to event p99 ms | 60.00 (50.00–70.00) | %s |"""
+        self.install("detcd-bench", f"echo '{report % '–'}'")
+        with self.assertRaisesRegex(SystemExit, "lacks Watch p99 with 10,000 watchers"):
+            self.measured_parts("--only=key-watchers")
+        self.install("detcd-bench", f"echo '{report % '90.00'}'")
+        self.measured_parts("--only=key-watchers")
+        self.assertIn("same key, ms | 60.00 | 90.00 |\n\nCommit 1-dirty, beside etcd 3.7.5", page.read_text())
+        self.assertTrue(page.read_text().endswith(other))
 
     def test_missed_goal_fails_the_run(self):
         self.install("go", "exit 1")

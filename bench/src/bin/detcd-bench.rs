@@ -58,6 +58,9 @@ struct Arguments {
     /// Number of puts used to build each preloaded dataset.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(100..=1_000_000_000))]
     dataset: u64,
+    /// Requests per second in `wide watches at a fixed rate` [default: 2000] and `cluster fixed rate` [default: 10000]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
+    rate: Option<u64>,
     /// Run one short round of a few rows, as a smoke test.
     #[arg(long)]
     smoke: bool,
@@ -134,6 +137,7 @@ impl Arguments {
             keys: self.keys,
             connections_max: usize::from(self.connections_max),
             dataset: self.dataset,
+            rate: self.rate,
         };
         if !self.smoke {
             return full;

@@ -3,23 +3,20 @@
 use std::cell::Cell;
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
-use nix::sys::stat::{major, minor};
 use nix::sys::statvfs::statvfs;
 use tokio::time::sleep;
 
 use crate::scenario::cluster::Cluster;
+use crate::scenario::device::DeviceWrites;
 use crate::scenario::process::{anonymous_bytes, store_bytes};
 use crate::table::rows::Size;
 
 pub(super) const MEGA: f64 = 1e6;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
-/// The unit of a block device's `stat` file, regardless of its sector size.
-const SECTOR_BYTES: u64 = 512;
 
 /// Completes when the file system of `directory` has less than `free_bytes_min` available, or cannot be queried.
 pub(super) async fn wait_for_low_disk(directory: &Path, free_bytes_min: u64) -> io::Error {
@@ -71,13 +68,7 @@ pub(super) fn flush(size: Size) {
 /// MB that all processes have written to the cluster's block device since boot. NaN if the file system reports no block
 /// device, as tmpfs and overlayfs do.
 pub(super) fn written_megabytes(cluster: &Cluster) -> io::Result<f64> {
-    let device = fs::metadata(&cluster.configs()[0].data)?.dev();
-    let stat = fs::read_to_string(format!("/sys/dev/block/{}:{}/stat", major(device), minor(device)));
-    Ok(stat.ok().as_deref().and_then(written_bytes).map_or(f64::NAN, |bytes| bytes as f64 / MEGA))
-}
-
-fn written_bytes(stat: &str) -> Option<u64> {
-    Some(stat.split_whitespace().nth(6)?.parse::<u64>().ok()? * SECTOR_BYTES)
+    Ok(DeviceWrites::of(&cluster.configs()[0].data)?.map_or(f64::NAN, |writes| writes.bytes as f64 / MEGA))
 }
 
 /// Evicts the files under `directory` from the page cache. No process may have them mapped.
@@ -99,12 +90,6 @@ pub(super) fn evict(directory: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn written_bytes_come_from_the_write_sectors_field() {
-        assert_eq!(written_bytes("  11  12  13  14  21  22  1000  24  0\n"), Some(512_000));
-        assert_eq!(written_bytes("11 12"), None);
-    }
 
     #[tokio::test]
     async fn disk_guard_fires_only_below_its_limit() {

@@ -32,8 +32,26 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum WatchTarget {
     AllKeys,
+    /// All keys, with `prev_kv`. The keys must exist already.
+    AllKeysWithPrevious,
     /// Watcher `n` watches key number `n`.
     OwnKey,
+    /// Every watcher watches key number 0.
+    SameKey,
+}
+
+impl WatchTarget {
+    /// The request that creates watcher number `watcher`.
+    fn request(self, watcher: u64) -> WatchRequest {
+        let (key, range_end) = match self {
+            Self::AllKeys | Self::AllKeysWithPrevious => (KEY_PREFIX.into(), KEY_PREFIX_END.into()),
+            Self::OwnKey => (Bytes::copy_from_slice(&key(watcher)), Bytes::new()),
+            Self::SameKey => (Bytes::copy_from_slice(&key(0)), Bytes::new()),
+        };
+        let prev_kv = self == Self::AllKeysWithPrevious;
+        let create = WatchCreateRequest { key, range_end, prev_kv, ..WatchCreateRequest::default() };
+        WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
+    }
 }
 
 /// The number and layout of the watchers.
@@ -90,9 +108,10 @@ impl WatcherPool {
         self.stats.latency.lock().expect("lock is not poisoned").clone()
     }
 
-    /// Waits for the events of `puts` puts, stops the watchers, and checks the event count.
-    pub async fn finish(self, puts: u64) -> Result<(), LoadError> {
-        let expected = puts * if self.plan.target == WatchTarget::AllKeys { self.plan.watchers as u64 } else { 1 };
+    /// Waits for the events of `puts` puts, stops the watchers, and checks the event count. Returns the recorded
+    /// latencies. They include the events that arrived after the last put, which are the slowest if a watcher lags.
+    pub async fn finish(self, puts: u64) -> Result<Latency, LoadError> {
+        let expected = puts * if self.plan.target == WatchTarget::OwnKey { 1 } else { self.plan.watchers as u64 };
         let mut received = self.events();
         let mut last_progress = Instant::now();
         while received < expected && last_progress.elapsed() < STALL_TIMEOUT {
@@ -102,8 +121,9 @@ impl WatcherPool {
             }
         }
         let received = self.events();
+        let latency = self.latency();
         self.thread.stop()?;
-        if received == expected { Ok(()) } else { Err(LoadError::EventCount { received, expected }) }
+        if received == expected { Ok(latency) } else { Err(LoadError::EventCount { received, expected }) }
     }
 }
 
@@ -148,12 +168,9 @@ async fn run_watchers(plan: WatcherPlan, stats: Arc<EventStats>, ready: Ready) -
     for stream in 0..plan.streams {
         let mut call = callers[stream % plan.connections].open(WATCH).await?;
         for watcher in (stream..plan.watchers).step_by(plan.streams) {
-            call.send(&match plan.target {
-                WatchTarget::AllKeys => create_request(KEY_PREFIX.into(), KEY_PREFIX_END.into(), 0),
-                WatchTarget::OwnKey => create_request(Bytes::copy_from_slice(&key(watcher as u64)), Bytes::new(), 0),
-            })?;
+            call.send(&plan.target.request(watcher as u64))?;
         }
-        streams.spawn(read_events(call, Arc::clone(&created), Arc::clone(&stats)));
+        streams.spawn(read_events(call, plan.target, Arc::clone(&created), Arc::clone(&stats)));
     }
     let watchers = u32::try_from(plan.watchers).expect("the watcher count fits in u32");
     tokio::select! {
@@ -167,11 +184,19 @@ async fn run_watchers(plan: WatcherPlan, stats: Arc<EventStats>, ready: Ready) -
     Ok(())
 }
 
-async fn read_events(mut call: Call, created: Arc<Semaphore>, stats: Arc<EventStats>) -> Result<(), LoadError> {
+async fn read_events(
+    mut call: Call,
+    target: WatchTarget,
+    created: Arc<Semaphore>,
+    stats: Arc<EventStats>,
+) -> Result<(), LoadError> {
     loop {
         let response = next_response(&mut call).await?;
         if response.created {
             created.add_permits(1);
+        }
+        if target == WatchTarget::AllKeysWithPrevious && response.events.iter().any(|event| event.prev_kv.is_none()) {
+            return Err(LoadError::Aborted("an event lacks its previous value".to_owned()));
         }
         stats.record(&response.events);
     }

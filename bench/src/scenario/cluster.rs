@@ -14,11 +14,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::empty_store::{micros, millis};
 use super::process::Meter;
-use super::runner::{ScenarioError, ScenarioRunner};
+use super::runner::{HALF_READS, ScenarioError, ScenarioRunner};
 use super::{ClusterScale, ClusterScenario, Scale};
 use crate::load::access::{Access, Certificate};
 use crate::load::client::{CallError, Caller, Response};
-use crate::load::requests::Requests;
+use crate::load::requests::{Requests, Rpc};
 use crate::load::{KeyOrder, LoadError, Pace, Plan, Shape, Span, WindowEdge, Workload, run};
 use crate::table::cpu::CpuClock;
 use crate::table::node_config::NodeConfig;
@@ -255,6 +255,7 @@ impl ScenarioRunner<'_> {
             ClusterScenario::RangeMany => {
                 self.requests(kind, Workload::LinearizableRange, self.scale.cluster.clients).await
             }
+            ClusterScenario::FixedRate => self.fixed_rate(kind).await,
             ClusterScenario::Idle => self.idle(kind).await,
             ClusterScenario::Failover => self.failover(kind).await,
             ClusterScenario::CatchUp => self.catch_up(kind).await,
@@ -282,15 +283,34 @@ impl ScenarioRunner<'_> {
         Ok(vec![report.per_second(), p50, p99, micros(cost.server, latency.requests()), cost.generator])
     }
 
+    /// Measures the latency of puts and linearizable reads at a fixed rate.
+    async fn fixed_rate(&self, kind: Kind) -> Result<Vec<f64>, ScenarioError> {
+        let cluster = self.cluster(kind).await?;
+        let shape = self.shape(HALF_READS, self.options.keys, VALUE_BYTES);
+        let plan = self.plan_for(cluster.addresses(), self.scale.cluster.clients, shape);
+        let in_order = Shape { workload: Workload::Put, key_order: KeyOrder::Sequential, ..shape };
+        run(&Plan { shape: in_order, span: Span::Count(shape.keys), ..plan }, |_| ()).await?;
+        let pace = Pace::Scheduled { per_second: self.options.rate.unwrap_or(self.scale.cluster.rate) };
+        let meter = Meter::start(cluster.clocks()?)?;
+        let report = run(&Plan { pace, ..plan }, |_| ()).await?;
+        let mut figures = vec![report.per_second()];
+        for rpc in [Rpc::Put, Rpc::Range] {
+            figures.extend([0.5, 0.99].map(|quantile| millis(report.for_rpc(rpc), quantile)));
+        }
+        figures.push(meter.read()?.generator);
+        Ok(figures)
+    }
+
     /// Measures the CPU usage of three idle members.
     async fn idle(&self, kind: Kind) -> Result<Vec<f64>, ScenarioError> {
         let cluster = self.cluster(kind).await?;
-        sleep(self.options.warm_up).await;
+        sleep(Duration::from_millis(self.scale.settle_ms)).await;
         let meter = Meter::start(cluster.clocks()?)?;
         let started = Instant::now();
         sleep(self.options.measured).await;
         let cost = meter.read()?;
-        Ok(vec![cost.server.as_secs_f64() / started.elapsed().as_secs_f64() * 100.0])
+        let percent = cost.server.div_duration_f64(started.elapsed()) * 100.0;
+        Ok(vec![percent, percent / MEMBERS as f64])
     }
 
     /// Repeatedly kills the leader and measures the time until a put succeeds on a survivor.

@@ -48,6 +48,22 @@ impl ScenarioRunner<'_> {
                 let keys = watchers as u64;
                 self.fanout(kind, Fanout { streams, watchers, target: WatchTarget::OwnKey, keys, puts }).await
             }
+            Scenario::OneKeyEach => {
+                let (streams, watchers, puts) = (scale.key_streams, scale.population.watchers, scale.population.puts);
+                let keys = watchers as u64;
+                self.fanout(kind, Fanout { streams, watchers, target: WatchTarget::OwnKey, keys, puts }).await
+            }
+            Scenario::SameKey => {
+                let (streams, watchers, puts) = (scale.key_streams, scale.key_watchers, scale.same_key_puts);
+                self.fanout(kind, Fanout { streams, watchers, target: WatchTarget::SameKey, keys: 1, puts }).await
+            }
+            Scenario::WideFixed => {
+                let per_second = self.options.rate.unwrap_or(scale.wide_puts);
+                self.wide_watches(kind, Pace::Scheduled { per_second }).await
+            }
+            Scenario::WideClosed => self.wide_watches(kind, Pace::ClosedLoop).await,
+            Scenario::SingleIdle => self.single_idle(kind).await,
+            Scenario::LightLoad => self.light_load(kind).await,
             Scenario::WatchLatency => {
                 let keys = self.options.keys;
                 let puts = self.put_rate().await?;
@@ -104,14 +120,10 @@ impl ScenarioRunner<'_> {
                 before = fleet.events();
                 fleet.set_recording(true);
             }
-            WindowEdge::Closed => {
-                after = Some((meter.read(), fleet.events()));
-                fleet.set_recording(false);
-            }
+            WindowEdge::Closed => after = Some((meter.read(), fleet.events())),
         })
         .await?;
-        let latency = fleet.latency();
-        fleet.finish(report.completed).await?;
+        let latency = fleet.finish(report.completed).await?;
         let (cost, after) = after.expect("the window has closed");
         let cost = cost?;
         let events = after - before;

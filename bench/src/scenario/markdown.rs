@@ -2,7 +2,9 @@
 
 use super::dataset::Contents;
 use super::full_store::wrong_password_rate;
+use super::quiet::{LIGHT_RATE, LIGHT_VALUE_BYTES};
 use super::runner::ScenarioResult;
+use super::wide_watches::{WIDE_VALUE_BYTES, WIDE_WATCHERS};
 use super::{
     Background, ClusterScale, ClusterScenario, Metric, MetricGoal, Population, PopulationScale, Scale, Scenario,
 };
@@ -54,16 +56,8 @@ fn introduction(options: &Options) -> String {
 /// Describes a scenario and its size.
 fn describe(scenario: Scenario, options: &Options) -> String {
     let scale = Scale::of(options.size);
-    let Scale {
-        prefix_watchers,
-        prefix_puts,
-        key_watchers,
-        key_streams,
-        key_puts,
-        clients,
-        leases: (leases, seconds),
-        ..
-    } = scale;
+    let Scale { prefix_watchers, prefix_puts, key_watchers, key_streams, key_puts, clients, .. } = scale;
+    let (leases, seconds) = scale.leases;
     match scenario {
         Scenario::FanoutPrefix => format!(
             "{prefix_watchers} watchers of one prefix, each on its own stream, and {prefix_puts} puts per second. \
@@ -73,6 +67,10 @@ fn describe(scenario: Scenario, options: &Options) -> String {
             "{key_watchers} single-key watchers on {key_streams} streams, and {key_puts} puts per second to those keys. \
              Each put produces one event, and CPU covers both."
         ),
+        Scenario::OneKeyEach | Scenario::SameKey => describe_key_watchers(scenario, &scale),
+        Scenario::WideFixed | Scenario::WideClosed => describe_wide_watches(scenario, options, &scale),
+        Scenario::SingleIdle => "one member that receives no requests.".to_owned(),
+        Scenario::LightLoad => describe_light_load(scale.light_keys),
         Scenario::WatchLatency => format!(
             "ten watchers of all keys, while {clients} clients put at half of etcd's capacity (measured beforehand). \
              Latency runs from the creation of a put to the arrival of its event."
@@ -122,6 +120,34 @@ fn describe(scenario: Scenario, options: &Options) -> String {
     }
 }
 
+fn describe_key_watchers(scenario: Scenario, scale: &Scale) -> String {
+    let (watchers, puts) = match scenario {
+        Scenario::SameKey => (scale.key_watchers, scale.same_key_puts),
+        _ => (scale.population.watchers, scale.population.puts),
+    };
+    format!("{watchers} watchers on {} streams, and {puts} puts per second to watched keys.", scale.key_streams)
+}
+
+fn describe_wide_watches(scenario: Scenario, options: &Options, scale: &Scale) -> String {
+    let pace = match scenario {
+        Scenario::WideFixed => format!("at {} puts per second", options.rate.unwrap_or(scale.wide_puts)),
+        _ => "in a closed loop".to_owned(),
+    };
+    format!(
+        "{} clients overwrite {} keys with values of {WIDE_VALUE_BYTES} bytes, {pace}. {WIDE_WATCHERS} more, each on \
+         its own connection, watch all keys with `prev_kv`. Events that arrive after the last put count too.",
+        scale.wide_writers, options.keys,
+    )
+}
+
+fn describe_light_load(keys: u64) -> String {
+    format!(
+        "{LIGHT_RATE} puts per second overwrite {keys} keys with values of {LIGHT_VALUE_BYTES} bytes. The data \
+         directory is alone on a loop device with ext4, whose counters include the file system's journal. Without \
+         root, the device's figures are missing. The directory's size is its allocated space."
+    )
+}
+
 fn describe_features(clients: usize) -> String {
     format!(
         "{clients} clients put in a closed loop, alternating between a plain member, one with an audit log in a file, \
@@ -130,7 +156,7 @@ fn describe_features(clients: usize) -> String {
 }
 
 fn describe_cluster(scenario: ClusterScenario, options: &Options, scale: &Scale) -> String {
-    let Scale { clients, cluster: ClusterScale { clients: many, failovers }, .. } = scale;
+    let Scale { clients, cluster: ClusterScale { clients: many, failovers, rate }, .. } = scale;
     match scenario {
         ClusterScenario::PutOne => {
             "three members on this machine and one client of one member. CPU is the total of all members.".to_owned()
@@ -141,6 +167,11 @@ fn describe_cluster(scenario: ClusterScenario, options: &Options, scale: &Scale)
         ClusterScenario::RangeMany => {
             format!("{many} clients send linearizable single-key reads in the same way.")
         }
+        ClusterScenario::FixedRate => format!(
+            "{many} clients of all members send {} requests per second, half puts and half linearizable single-key \
+             reads. Latency counts from a request's scheduled start.",
+            options.rate.unwrap_or(*rate),
+        ),
         ClusterScenario::Idle => "three members that receive no requests.".to_owned(),
         ClusterScenario::Failover => format!(
             "the leader is killed with SIGKILL, {failovers} times per round. Measures the time until a put succeeds \
@@ -272,6 +303,7 @@ mod tests {
             keys: 10,
             connections_max: 100,
             dataset: 1_000_000,
+            rate: None,
         }
     }
 

@@ -3,7 +3,8 @@
 //! A *scenario* runs a server under a specific load and reports several metrics: many watchers, leases, a large store,
 //! or requests under background load.
 //!
-//! - [`empty_store`], [`overhead`], [`full_store`], [`population`], [`tools`], [`cluster`]: the scenarios.
+//! - [`empty_store`], [`overhead`], [`full_store`], [`population`], [`tools`], [`cluster`], [`quiet`],
+//!   [`wide_watches`]: the scenarios.
 //! - [`runner`]: the runner and its shared state (datasets built once per server, etcd's capacity).
 //! - [`markdown`]: the section of the report.
 //!
@@ -12,14 +13,17 @@
 
 pub mod cluster;
 pub mod dataset;
+pub mod device;
 pub mod empty_store;
 pub mod full_store;
 pub mod markdown;
 pub mod overhead;
 pub mod population;
 pub mod process;
+pub mod quiet;
 pub mod runner;
 pub mod tools;
+pub mod wide_watches;
 
 use crate::table::rows::{Bound, Size};
 
@@ -30,6 +34,18 @@ pub enum Scenario {
     FanoutPrefix,
     /// Very many watchers, each of one key.
     FanoutKeys,
+    /// Ten times as many watchers, each of one key.
+    OneKeyEach,
+    /// Very many watchers of the same key.
+    SameKey,
+    /// A few watchers of all keys, and writers at a fixed rate.
+    WideFixed,
+    /// The same with writers in a closed loop.
+    WideClosed,
+    /// One member without requests.
+    SingleIdle,
+    /// A few puts per second, and what they cost the disk.
+    LightLoad,
     /// Put-to-event latency under heavy write load.
     WatchLatency,
     /// Lease keep-alives.
@@ -80,6 +96,8 @@ pub enum ClusterScenario {
     PutMany,
     /// Linearizable reads from very many clients.
     RangeMany,
+    /// Puts and linearizable reads at a fixed rate.
+    FixedRate,
     /// No requests.
     Idle,
     /// The leader is killed repeatedly.
@@ -162,6 +180,30 @@ const FANOUT: &[Metric] = &[
 ];
 const LATENCY: &[Metric] =
     &[metric("puts/s", 0), metric("put to event p50 ms", 2), metric("put to event p99 ms", 2), GENERATOR];
+const WIDE: &[Metric] = &[
+    metric("puts/s", 0),
+    metric("put p99 ms", 1),
+    metric("put to event p50 ms", 1),
+    at_most(1000.0, "put to event p99 ms", 1),
+    metric("puts refused", 0),
+    metric("server, cores busy", 2),
+    GENERATOR,
+];
+const SINGLE_IDLE: &[Metric] = &[metric("% of a core", 2)];
+const LIGHT_LOAD: &[Metric] = &[
+    at_most(110.0, "written, KiB/s", 0),
+    at_most(11.0, "device flushes/s", 1),
+    at_most(64.0, "data directory, MiB", 0),
+    metric("% of a core", 2),
+];
+const CLUSTER_FIXED_RATE: &[Metric] = &[
+    metric("requests/s", 0),
+    metric("put p50 ms", 2),
+    metric("put p99 ms", 2),
+    metric("range p50 ms", 2),
+    metric("range p99 ms", 2),
+    GENERATOR,
+];
 const KEEP_ALIVE: &[Metric] = &[
     metric("keep-alives/s", 0),
     metric("p50 ms", 2),
@@ -244,7 +286,8 @@ const CLUSTER_RANGE_MANY: &[Metric] = &[
     metric("CPU µs/range, all members", 1),
     GENERATOR,
 ];
-const CLUSTER_IDLE: &[Metric] = &[at_most_of_etcd(0.2, "% of a core, all members", 2)];
+const CLUSTER_IDLE: &[Metric] =
+    &[at_most_of_etcd(0.2, "% of a core, all members", 2), metric("% of a core, per member", 2)];
 const CLUSTER_FAILOVER: &[Metric] =
     &[at_most_of_etcd(0.25, "kill to next put, median ms", 0), metric("kill to next put, longest ms", 0)];
 const CLUSTER_CATCH_UP: &[Metric] = &[
@@ -259,9 +302,15 @@ const CLUSTER_CATCH_UP: &[Metric] = &[
 
 impl Scenario {
     /// All scenarios, in report order.
-    pub const ALL: [Self; 34] = [
+    pub const ALL: [Self; 41] = [
         Self::FanoutPrefix,
         Self::FanoutKeys,
+        Self::OneKeyEach,
+        Self::SameKey,
+        Self::WideFixed,
+        Self::WideClosed,
+        Self::SingleIdle,
+        Self::LightLoad,
         Self::WatchLatency,
         Self::KeepAlive,
         Self::Grant,
@@ -291,6 +340,7 @@ impl Scenario {
         Self::Cluster(ClusterScenario::PutOne),
         Self::Cluster(ClusterScenario::PutMany),
         Self::Cluster(ClusterScenario::RangeMany),
+        Self::Cluster(ClusterScenario::FixedRate),
         Self::Cluster(ClusterScenario::Idle),
         Self::Cluster(ClusterScenario::Failover),
         Self::Cluster(ClusterScenario::CatchUp),
@@ -301,6 +351,13 @@ impl Scenario {
         match self {
             Self::FanoutPrefix => "fanout, one prefix",
             Self::FanoutKeys => "fanout, own keys",
+            Self::OneKeyEach => "watchers of one key each",
+            Self::SameKey => "watchers of the same key",
+            Self::WideFixed => "wide watches at a fixed rate",
+            Self::WideClosed => "wide watches in a closed loop",
+            Self::SingleIdle => "single idle",
+            Self::LightLoad => "light load",
+            Self::Cluster(ClusterScenario::FixedRate) => "cluster fixed rate",
             Self::WatchLatency => "watch latency",
             Self::KeepAlive => "lease keep-alive",
             Self::Grant => "lease grant",
@@ -350,7 +407,11 @@ impl Scenario {
 
     pub fn metrics(self) -> &'static [Metric] {
         match self {
-            Self::FanoutPrefix | Self::FanoutKeys => FANOUT,
+            Self::FanoutPrefix | Self::FanoutKeys | Self::OneKeyEach | Self::SameKey => FANOUT,
+            Self::WideFixed | Self::WideClosed => WIDE,
+            Self::SingleIdle => SINGLE_IDLE,
+            Self::LightLoad => LIGHT_LOAD,
+            Self::Cluster(ClusterScenario::FixedRate) => CLUSTER_FIXED_RATE,
             Self::WatchLatency => LATENCY,
             Self::KeepAlive => KEEP_ALIVE,
             Self::Grant => GRANT,
@@ -387,6 +448,14 @@ pub struct Scale {
     pub key_streams: usize,
     /// Puts per second for the single-key watchers. Each put triggers one watcher.
     pub key_puts: u64,
+    /// Puts per second when all single-key watchers watch the same key. Each put triggers all of them.
+    pub same_key_puts: u64,
+    /// Clients that put beside the wide watches.
+    pub wide_writers: usize,
+    /// Their puts per second at a fixed rate, unless `--rate` is given.
+    pub wide_puts: u64,
+    /// Keys in the store under light load.
+    pub light_keys: u64,
     /// Clients that put or keep leases alive.
     pub clients: usize,
     /// Number of leases that are granted and left to expire, and their TTL in seconds.
@@ -418,6 +487,8 @@ pub struct ClusterScale {
     pub clients: usize,
     /// Number of times the leader is killed per round.
     pub failovers: usize,
+    /// Requests per second at a fixed rate, unless `--rate` is given.
+    pub rate: u64,
 }
 
 impl Scale {
@@ -429,12 +500,16 @@ impl Scale {
                 key_watchers: 10_000,
                 key_streams: 100,
                 key_puts: 4_000,
+                same_key_puts: 2,
+                wide_writers: 500,
+                wide_puts: 2_000,
+                light_keys: 3_000,
                 clients: 100,
                 leases: (10_000, 10),
                 stuck_watchers: 100,
                 window_ms: 10_000,
                 settle_ms: 5_000,
-                cluster: ClusterScale { clients: 1_000, failovers: 20 },
+                cluster: ClusterScale { clients: 1_000, failovers: 20, rate: 10_000 },
                 population: PopulationScale { watchers: 100_000, leases: 100_000, connections: 10_000, puts: 2_000 },
             },
             Size::Smoke => Self {
@@ -443,12 +518,16 @@ impl Scale {
                 key_watchers: 100,
                 key_streams: 4,
                 key_puts: 400,
+                same_key_puts: 10,
+                wide_writers: 10,
+                wide_puts: 100,
+                light_keys: 30,
                 clients: 10,
                 leases: (100, 2),
                 stuck_watchers: 5,
                 window_ms: 300,
                 settle_ms: 100,
-                cluster: ClusterScale { clients: 50, failovers: 1 },
+                cluster: ClusterScale { clients: 50, failovers: 1, rate: 200 },
                 population: PopulationScale { watchers: 100, leases: 100, connections: 20, puts: 200 },
             },
         }

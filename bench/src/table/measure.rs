@@ -37,6 +37,8 @@ pub struct Options {
     pub connections_max: usize,
     /// Number of puts used to build each preloaded dataset.
     pub dataset: u64,
+    /// Requests per second in the scenarios with `fixed rate` in their name, instead of their defaults.
+    pub rate: Option<u64>,
 }
 
 impl Options {

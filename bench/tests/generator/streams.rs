@@ -179,6 +179,33 @@ async fn extra_event_fails_the_run() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn events_after_the_last_put_count_toward_watch_latency() {
+    let server = TestServer::start(1).await;
+    let pool = server.watcher_pool(WatchTarget::SameKey).await;
+    pool.set_recording(true);
+    let send_late = async {
+        for sender in server.watchers.senders() {
+            sender.send(Ok(events(1))).await.expect("stream is open");
+        }
+    };
+    let (latency, ()) = tokio::join!(biased; pool.finish(1), send_late);
+    assert_eq!(latency.expect("one event for each of seven watchers").requests(), 7);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn missing_previous_value_fails_the_run() {
+    let server = TestServer::start(1).await;
+    let pool = server.watcher_pool(WatchTarget::AllKeysWithPrevious).await;
+    let sender = &server.watchers.senders()[0];
+    sender.send(Ok(events(1))).await.expect("stream is open");
+    while !sender.is_closed() && pool.events() == 0 {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    let result = pool.finish(0).await;
+    assert!(matches!(&result, Err(LoadError::Aborted(reason)) if reason.contains("previous value")), "{result:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cancelled_watcher_fails_the_run() {
     let server = TestServer::start(1).await;
     let pool = server.watcher_pool(WatchTarget::OwnKey).await;
