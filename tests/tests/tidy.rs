@@ -197,7 +197,8 @@ const EDGES: &[(&str, &[&str])] = &[
     ("server", &["common", "config", "embed", "io", "member", "node", "proxy", "services"]),
     ("sim", &["backup", "config", "core", "io", "member", "proto", "proxy", "services"]),
     ("ctl", &["backup", "common", "config", "core", "io", "proto"]),
-    ("bench", &["proto"]),
+    ("tests/launcher", &[]),
+    ("bench", &["launcher", "proto"]),
 ];
 
 /// The names in a manifest's dependency tables, excluding dev and build dependencies.

@@ -1,14 +1,16 @@
 //! Tests of the client against members that hang, die and restart.
 
+use detcd_launcher::Signal;
+
 use crate::member::{Member, eventually};
 
 #[test]
 fn write_skips_hung_and_unreachable_members() {
     let (hanging, member) = (Member::new(), Member::new());
-    hanging.signal("STOP");
+    hanging.process().pause();
     let endpoints = format!("unix://{},unix://gone,unix://c:1", hanging.path("c:1").display());
     assert_eq!(member.run(&format!("ETCDCTL_ENDPOINTS={endpoints} detcdctl put a 1")), "OK\n");
-    hanging.signal("CONT");
+    hanging.process().signal(Signal::SIGCONT);
     assert_eq!([hanging.run("detcdctl get a"), member.run("detcdctl get a")], ["", "a\n1\n"]);
 }
 
@@ -29,12 +31,12 @@ fn watch_delivers_each_event_once_across_restart_that_invalidates_token() {
     member.run("detcdctl put a 1; detcdctl user add root:r; detcdctl auth enable");
     let watch = member.spawn("detcdctl --user root:r watch a --rev 1 2>errors", "seen");
     eventually(|| member.read("seen") == "PUT\na\n1\n");
-    watch.signal("STOP");
+    watch.pause();
     // Persist the store, so that WAL replay does not recreate the token.
     member.run("detcdctl --user root:r compaction 2 --physical");
     member.start("--data-dir d");
     member.run("detcdctl --user root:r put a 2");
-    watch.signal("CONT");
+    watch.signal(Signal::SIGCONT);
     eventually(|| member.read("seen").contains('2'));
     assert_eq!(member.read("seen"), "PUT\na\n1\nPUT\na\n2\n");
 }
@@ -42,24 +44,27 @@ fn watch_delivers_each_event_once_across_restart_that_invalidates_token() {
 #[test]
 fn lock_passes_to_waiter_only_after_release_even_across_restart() {
     let mut member = Member::new();
-    let holder = member.spawn("detcdctl lock job --ttl 120", "holder");
+    let mut holder = member.spawn("detcdctl lock job --ttl 120", "holder");
     eventually(|| member.read("holder").starts_with("job/"));
-    let waiter = member.spawn("detcdctl lock job --ttl 120 -- sh -c 'cat state; exit 7' 2>errors", "next");
+    let mut waiter = member.spawn("detcdctl lock job --ttl 120 -- sh -c 'cat state; exit 7' 2>errors", "next");
     eventually(|| member.run("detcdctl get job/ --prefix").matches("job/").count() == 2);
     member.start("--data-dir d");
     member.run("echo done > state");
-    holder.signal("TERM");
-    assert_eq!((holder.wait(), waiter.wait(), member.read("next").as_str()), (Some(0), Some(7), "done\n"));
+    holder.signal(Signal::SIGTERM);
+    assert_eq!(
+        (holder.wait().code(), waiter.wait().code(), member.read("next").as_str()),
+        (Some(0), Some(7), "done\n")
+    );
     assert_eq!(member.run("detcdctl lease list"), "found 0 leases\n");
 }
 
 #[test]
 fn lock_holder_exits_when_it_cannot_renew_its_session() {
     let member = Member::new();
-    let holder = member.spawn("env ETCDCTL_COMMAND_TIMEOUT=3s detcdctl lock job --ttl 4", "holder");
+    let mut holder = member.spawn("env ETCDCTL_COMMAND_TIMEOUT=3s detcdctl lock job --ttl 4", "holder");
     eventually(|| member.read("holder").starts_with("job/"));
-    member.signal("STOP");
-    assert_eq!(holder.wait(), Some(1));
+    member.process().pause();
+    assert_eq!(holder.wait().code(), Some(1));
     assert!(member.read("holder").ends_with("Error: session expired\n"));
 }
 

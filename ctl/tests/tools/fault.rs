@@ -1,11 +1,12 @@
 //! Controls `detcd test-cluster` with `detcdctl fault`.
 
+use detcd_launcher::{Process, Signal};
 use serde_json::Value;
 
-use crate::member::{ChildGuard, Member, eventually};
+use crate::member::{Member, eventually};
 
 /// Returns the process, and the shell prelude that points the tools at it.
-fn start(shell: &Member) -> (ChildGuard, String) {
+fn start(shell: &Member) -> (Process, String) {
     shell.run("mkdir tmp");
     let process = shell.spawn("env TMPDIR=$PWD/tmp detcd test-cluster --port 0 2>log", "out");
     eventually(|| shell.read("out").ends_with('\n'));
@@ -19,14 +20,14 @@ fn start(shell: &Member) -> (ChildGuard, String) {
 #[test]
 fn tutorial_loses_a_deposit_only_without_fencing() {
     let shell = Member::stopped();
-    let (process, prelude) = start(&shell);
+    let (mut process, prelude) = start(&shell);
     let blocks = include_str!("../../../docs/fault-injection.md").split("```sh\n").skip(1);
     let script: String = blocks.map(|block| block.split("```").next().unwrap()).collect();
     assert_eq!(shell.run(&format!("{prelude}{script}")), "expected 130, found 110\nexpected 130, found 130\n");
     shell.assert_fails(&format!("{prelude}detcdctl fault kill 3"), 1, "use 0 to 2");
     shell.assert_fails(&format!("{prelude}detcdctl fault restore"), 1, "no backup");
-    process.signal("TERM");
-    assert_eq!((process.wait(), shell.run("ls tmp").as_str()), (Some(0), ""));
+    process.signal(Signal::SIGTERM);
+    assert_eq!((process.wait().code(), shell.run("ls tmp").as_str()), (Some(0), ""));
 }
 
 #[test]

@@ -3,46 +3,22 @@
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
+use detcd_launcher::{Process, Signal, poll, redirect_output};
 use tempfile::TempDir;
 
 pub(crate) struct Member {
-    process: Option<ChildGuard>,
+    process: Option<Process>,
     root: TempDir,
     /// Assignments of environment variables, for each start.
     pub(crate) variables: &'static str,
 }
 
-/// A child process that is killed on drop.
-pub(crate) struct ChildGuard(Child);
-
-impl ChildGuard {
-    pub(crate) fn signal(&self, name: &str) {
-        assert!(Command::new("sh").arg("-c").arg(format!("kill -{name} {}", self.0.id())).status().unwrap().success());
-    }
-
-    pub(crate) fn wait(mut self) -> Option<i32> {
-        eventually(|| self.0.try_wait().unwrap().is_some());
-        self.0.wait().unwrap().code()
-    }
-}
-
-impl Drop for ChildGuard {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 #[track_caller]
 pub(crate) fn eventually(mut condition: impl FnMut() -> bool) {
-    let started = Instant::now();
-    while !condition() {
-        assert!(started.elapsed() < Duration::from_secs(60), "timed out waiting for the condition");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    poll(Duration::from_millis(20), || condition().then_some(())).expect("timed out waiting for the condition");
 }
 
 impl Member {
@@ -78,12 +54,12 @@ impl Member {
         self.process = None;
     }
 
-    pub(crate) fn signal(&self, name: &str) {
-        self.process.as_ref().unwrap().signal(name);
+    pub(crate) fn process(&self) -> &Process {
+        self.process.as_ref().unwrap()
     }
 
     pub(crate) fn stop(&mut self) {
-        self.signal("TERM");
+        self.process().signal(Signal::SIGTERM);
         self.process.take().unwrap().wait();
     }
 
@@ -106,11 +82,10 @@ impl Member {
     }
 
     /// Spawns one program, with its stdout and stderr redirected to the file `output`.
-    pub(crate) fn spawn(&self, command: &str, output: &str) -> ChildGuard {
-        let file = File::create(self.path(output)).unwrap();
-        ChildGuard(
-            self.shell(&format!("exec {command}")).stderr(file.try_clone().unwrap()).stdout(file).spawn().unwrap(),
-        )
+    pub(crate) fn spawn(&self, command: &str, output: &str) -> Process {
+        let mut shell = self.shell(&format!("exec {command}"));
+        redirect_output(&mut shell, &self.path(output)).unwrap();
+        Process::run(shell)
     }
 
     /// Runs a script that must succeed, and returns its stdout.
@@ -127,7 +102,9 @@ impl Member {
         let terminal = nix::pty::openpty(&size, None).unwrap();
         // The marker ends the read, because the children of other tests may have inherited the terminal.
         let script = format!("trap 'echo END-OF-OUTPUT' EXIT; {script}");
-        let _process = ChildGuard(self.shell(&script).stdout(terminal.slave).spawn().unwrap());
+        let mut shell = self.shell(&script);
+        shell.stdout(terminal.slave);
+        let _process = Process::run(shell);
         let lines = BufReader::new(File::from(terminal.master)).lines().map_while(Result::ok);
         lines.take_while(|line| line != "END-OF-OUTPUT").map(|line| line + "\n").collect()
     }

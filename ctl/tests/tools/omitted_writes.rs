@@ -5,6 +5,7 @@ use detcd_core::raft::{Configuration, Entry, HardState, LogPosition, Snapshot, S
 use detcd_ctl::offline::block_on;
 use detcd_io::disk::RealDisk;
 use detcd_io::wal::{EMPTY_WRITE, Options, Wal};
+use detcd_launcher::Signal;
 
 use crate::member::{Member, eventually};
 
@@ -239,14 +240,14 @@ fn ranking_uses_the_wal_of_a_later_member_and_reports_its_fork() {
     member.run("cp -a d old");
     member.start(first);
     member.run("detcdctl member add new --learner --peer-urls unix://p:2; detcdctl put k value2");
-    let learner = member.spawn(
+    let mut learner = member.spawn(
         "detcd --name new --data-dir new --listen-client-urls unix://c:2 --advertise-client-urls unix://c:2 \
          --listen-peer-urls unix://p:2 --initial-advertise-peer-urls unix://p:2 --initial-cluster-state existing \
          --initial-cluster default=unix://p:1,new=unix://p:2",
         "learner.log",
     );
     eventually(|| member.read("learner.log").contains("ready to serve"));
-    learner.signal("TERM");
+    learner.signal(Signal::SIGTERM);
     learner.wait();
     member.stop();
     let ranking = member.run("cp -a new lost; rm lost/member/lmdb/data.mdb; detcdutl survivors old lost 2>&1");

@@ -3,13 +3,12 @@
 use std::fs::File;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
+use detcd_launcher::MemberFlags;
+pub(crate) use detcd_launcher::{Process as Member, free_port};
 use detcd_proto::etcdserverpb::kv_client::KvClient;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use tonic::transport::{Channel, Endpoint};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,30 +25,6 @@ pub(crate) struct TestDir {
     cluster: Option<String>,
     /// Extra command-line arguments.
     args: Vec<String>,
-}
-
-/// A running process.
-pub(crate) struct Member {
-    child: Child,
-}
-
-/// Ports from here on are below the ephemeral range, so no client socket takes a member's port while it is down.
-const FIRST_PORT: u16 = 10_000;
-const PORTS: u16 = 20_000;
-
-static NEXT_PORT: AtomicU16 = AtomicU16::new(0);
-
-pub(crate) fn free_port() -> u16 {
-    let process = u16::try_from(std::process::id() * 64 % u32::from(PORTS)).unwrap();
-    loop {
-        let next = NEXT_PORT.fetch_add(1, Ordering::Relaxed);
-        let port = FIRST_PORT + (process + next % PORTS) % PORTS;
-        // Probe by connecting, not listening: a process that another test spawns meanwhile would briefly inherit the
-        // socket.
-        if TcpStream::connect(("127.0.0.1", port)).is_err() {
-            return port;
-        }
-    }
 }
 
 impl TestDir {
@@ -164,21 +139,17 @@ impl TestDir {
 
     /// The command that starts the member.
     pub(crate) fn command(&self) -> Command {
-        let client = format!("http://127.0.0.1:{}", self.client_port);
-        let peer = self.peer_url();
         let log = File::options().append(true).create(true).open(self.directory.join("log")).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_detcd"));
-        command
-            .env_clear()
-            .args(["--name", &self.name, "--data-dir"])
-            .arg(self.data_dir())
-            .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
-            .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
-            .arg(format!("--initial-cluster={}", self.cluster.clone().unwrap_or_else(|| self.initial_cluster_entry())))
-            .args(&self.args)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log);
+        let flags = MemberFlags {
+            name: &self.name,
+            data_dir: &self.data_dir(),
+            client_url: &format!("http://127.0.0.1:{}", self.client_port),
+            peer_url: &self.peer_url(),
+            initial_cluster: &self.cluster.clone().unwrap_or_else(|| self.initial_cluster_entry()),
+        };
+        flags.add_to(&mut command);
+        command.env_clear().args(&self.args).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         command
     }
 
@@ -272,73 +243,5 @@ impl TestDir {
         let mut response = String::new();
         stream.read_to_string(&mut response).unwrap();
         response
-    }
-}
-
-impl Member {
-    pub(crate) fn id(&self) -> u32 {
-        self.child.id()
-    }
-
-    /// Starts a member with a custom command.
-    pub(crate) fn run(mut command: Command) -> Self {
-        Self { child: command.spawn().unwrap() }
-    }
-
-    /// The nice value of the thread with this name.
-    pub(crate) fn niceness(&self, thread: &str) -> i32 {
-        let tasks = std::fs::read_dir(format!("/proc/{}/task", self.child.id())).unwrap();
-        let mut stats = tasks.filter_map(|task| std::fs::read_to_string(task.unwrap().path().join("stat")).ok());
-        let stat = stats.find(|stat| stat.contains(&format!("({thread})"))).unwrap();
-        stat.split(' ').nth(18).unwrap().parse().unwrap()
-    }
-
-    pub(crate) fn is_running(&mut self) -> bool {
-        self.child.try_wait().unwrap().is_none()
-    }
-
-    pub(crate) fn exit_status(&mut self) -> Option<ExitStatus> {
-        self.child.try_wait().unwrap()
-    }
-
-    pub(crate) fn signal(&self, signal: Signal) {
-        let pid = Pid::from_raw(i32::try_from(self.child.id()).unwrap());
-        kill(pid, signal).unwrap();
-    }
-
-    /// Sends SIGSTOP and waits until all threads have stopped. On a busy machine, the other threads keep running until
-    /// the one that receives the signal is scheduled.
-    pub(crate) fn pause(&self) {
-        self.signal(Signal::SIGSTOP);
-        let (tasks, started) = (format!("/proc/{}/task", self.child.id()), Instant::now());
-        // The state follows the thread name, which is in parentheses.
-        let is_stopped = |stat: String| stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('T'));
-        let is_any_running = || {
-            let threads = std::fs::read_dir(&tasks).unwrap().map(|task| task.unwrap().path().join("stat"));
-            threads.filter_map(|stat| std::fs::read_to_string(stat).ok()).any(|stat| !is_stopped(stat))
-        };
-        while is_any_running() {
-            assert!(started.elapsed() < TIMEOUT, "the process did not stop");
-            std::thread::sleep(Duration::from_millis(1));
-        }
-    }
-
-    /// Waits for the process to exit.
-    pub(crate) fn wait(&mut self) -> ExitStatus {
-        let started = Instant::now();
-        loop {
-            if let Some(status) = self.child.try_wait().unwrap() {
-                return status;
-            }
-            assert!(started.elapsed() < TIMEOUT, "the process did not exit");
-            std::thread::sleep(Duration::from_millis(5));
-        }
-    }
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }

@@ -1,9 +1,10 @@
 //! A small loop-mounted file system that a test can fill.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
+use detcd_launcher::LoopMount;
 use nix::fcntl::{FallocateFlags, fallocate};
 
 const BLOCK_BYTES: u64 = 4096;
@@ -11,26 +12,19 @@ const BLOCK_BYTES: u64 = 4096;
 /// Unmounted when dropped.
 pub(crate) struct LoopDisk {
     pub(crate) path: PathBuf,
-}
-
-fn succeeds(command: &mut Command) -> bool {
-    command.stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok_and(|status| status.success())
+    _mount: LoopMount,
 }
 
 impl LoopDisk {
     /// Mounts ext4, or the file system that `FILE_SYSTEM` names, below `directory`. `None` if that is not possible.
     pub(crate) fn mount(directory: &Path, mebibytes: u64) -> Option<Self> {
-        let (image, path) = (directory.join("image"), directory.join("mount"));
-        fs::create_dir_all(&path).unwrap();
-        File::create(&image).unwrap().set_len(mebibytes << 20).unwrap();
         let kind = std::env::var("FILE_SYSTEM").unwrap_or_else(|_| "ext4".to_owned());
         let mut format = Command::new(format!("mkfs.{kind}"));
         if kind == "ext4" {
             format.args(["-b", "4096", "-m", "0"]);
         }
-        let is_mounted = succeeds(format.arg("-q").arg(&image))
-            && succeeds(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&path));
-        is_mounted.then(|| Self { path })
+        let mount = LoopMount::new(directory, mebibytes, &mut format)?;
+        Some(Self { path: mount.path.clone(), _mount: mount })
     }
 
     /// Allocates every free block, as another program might.
@@ -52,11 +46,5 @@ impl LoopDisk {
         if let Ok(file) = File::options().write(true).open(self.path.join("filler")) {
             file.set_len(file.metadata().unwrap().len().saturating_sub(bytes)).unwrap();
         }
-    }
-}
-
-impl Drop for LoopDisk {
-    fn drop(&mut self) {
-        succeeds(Command::new("umount").arg("--lazy").arg(&self.path));
     }
 }
