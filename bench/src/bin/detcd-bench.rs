@@ -12,17 +12,17 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
-use detcd_bench::kubernetes::{self, Overrides};
+use detcd_bench::cluster::server::{Kind, version};
+use detcd_bench::host::machine::Machine;
+use detcd_bench::host::pauses::Pauses;
+use detcd_bench::report::markdown::{RunInfo, render};
 use detcd_bench::scenario::Scenario;
+use detcd_bench::scenario::kubernetes::{self, Overrides};
 use detcd_bench::scenario::markdown::section;
+use detcd_bench::scenario::requests::{Cell, Options, measure};
+use detcd_bench::scenario::rows::{Row, Size};
 use detcd_bench::scenario::runner::{Sample, run_scenarios};
 use detcd_bench::stop::until_signalled;
-use detcd_bench::table::machine::Machine;
-use detcd_bench::table::markdown::{RunInfo, render};
-use detcd_bench::table::measure::{Cell, Options, measure};
-use detcd_bench::table::pauses::Pauses;
-use detcd_bench::table::rows::{Row, Size};
-use detcd_bench::table::server::{Kind, version};
 
 /// glibc's allocator takes a quarter of the generator's CPU.
 #[global_allocator]

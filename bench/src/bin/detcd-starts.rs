@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Parser;
-use detcd_bench::starts::{round, table};
+use detcd_bench::cluster::server::{Kind, version};
+use detcd_bench::host::machine::Machine;
+use detcd_bench::scenario::starts::{round, table};
 use detcd_bench::stop::until_signalled;
-use detcd_bench::table::machine::Machine;
-use detcd_bench::table::server::{Kind, version};
 
 /// Compares the startup time of three-member detcd and etcd clusters.
 ///

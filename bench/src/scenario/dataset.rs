@@ -9,12 +9,12 @@ use prost::Message;
 use tempfile::TempDir;
 use tokio::time::sleep;
 
-use super::process::{anonymous_bytes, copy_directory, disk_bytes, store_bytes};
 use super::runner::ScenarioError;
+use crate::cluster::server::{Kind, Server};
+use crate::host::process::{anonymous_bytes, copy_directory, disk_bytes, store_bytes};
 use crate::load::client::{Caller, Response};
 use crate::load::requests::WrongReply;
 use crate::load::{KeyOrder, LoadError, Pace, Plan, Shape, Span, Workload, run};
-use crate::table::server::{Kind, Server};
 
 /// Number of clients that load a dataset.
 const FILL_CLIENTS: usize = 1_000;

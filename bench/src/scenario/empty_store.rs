@@ -7,13 +7,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Scenario;
 use super::dataset::Contents;
-use super::process::Meter;
 use super::runner::{ScenarioError, ScenarioRunner};
+use crate::cluster::server::Kind;
+use crate::host::process::Meter;
 use crate::load::watchers::{WatchTarget, WatcherPlan, WatcherPool};
 use crate::load::window::WindowReport;
 use crate::load::{Latency, LoadError, Pace, Plan, WindowEdge, Workload, gateway, leases, run};
-use crate::table::rows::Size;
-use crate::table::server::Kind;
+use crate::scenario::rows::Size;
 
 /// Number of watchers in the watch latency scenario. Each watches all keys.
 const LATENCY_WATCHERS: usize = 10;

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use super::dataset::Contents;
 use super::empty_store::millis;
-use super::process::{Meter, anonymous_bytes};
 use super::runner::{ScenarioError, ScenarioRunner};
 use super::{Background, Scale};
+use crate::cluster::server::{Kind, Server};
+use crate::host::process::{Meter, anonymous_bytes};
 use crate::load::background_load::{BackgroundLoad, BackgroundRunner};
 use crate::load::requests::Rpc;
 use crate::load::{Access, Latency, LoadError, Pace, Plan, Span, WindowEdge, run_as, tenants, users};
-use crate::table::server::{Kind, Server};
 
 /// Size of a large range's result.
 const LARGE_RANGE_BYTES: u64 = 10_000_000;

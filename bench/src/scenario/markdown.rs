@@ -8,12 +8,12 @@ use super::wide_watches::{WIDE_VALUE_BYTES, WIDE_WATCHERS};
 use super::{
     Background, ClusterScale, ClusterScenario, Metric, MetricGoal, Population, PopulationScale, Scale, Scenario,
 };
+use crate::cluster::server::Kind;
 use crate::load::tenants::NOISY_RATE;
-use crate::table::markdown::{dash, format_ratio, format_spread};
-use crate::table::measure::Options;
-use crate::table::rows::Bound;
-use crate::table::server::Kind;
-use crate::table::stats::Spread;
+use crate::report::markdown::{dash, format_ratio, format_spread};
+use crate::report::stats::Spread;
+use crate::scenario::requests::Options;
+use crate::scenario::rows::Bound;
 
 pub const HEADING: &str = "## Scenarios";
 
@@ -289,7 +289,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::table::rows::Size;
+    use crate::scenario::rows::Size;
 
     fn options() -> Options {
         Options {

@@ -3,7 +3,7 @@
 //! A *scenario* runs a server under a specific load and reports several metrics: many watchers, leases, a large store,
 //! or requests under background load.
 //!
-//! - [`empty_store`], [`overhead`], [`full_store`], [`population`], [`tools`], [`cluster`], [`quiet`],
+//! - [`empty_store`], [`overhead`], [`full_store`], [`population`], [`tools`], [`consensus`], [`quiet`],
 //!   [`wide_watches`]: the scenarios.
 //! - [`runner`]: the runner and its shared state (datasets built once per server, etcd's capacity).
 //! - [`markdown`]: the section of the report.
@@ -11,21 +11,23 @@
 //! As in the request table, only successful responses count. A server that lacks a method has no results for the
 //! scenarios that need it.
 
-pub mod cluster;
+pub mod consensus;
 pub mod dataset;
-pub mod device;
 pub mod empty_store;
 pub mod full_store;
+pub mod kubernetes;
 pub mod markdown;
 pub mod overhead;
 pub mod population;
-pub mod process;
 pub mod quiet;
+pub mod requests;
+pub mod rows;
 pub mod runner;
+pub mod starts;
 pub mod tools;
 pub mod wide_watches;
 
-use crate::table::rows::{Bound, Size};
+use crate::scenario::rows::{Bound, Size};
 
 /// A benchmark that is run on each server.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]

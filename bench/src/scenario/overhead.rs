@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use super::empty_store::{micros, millis};
-use super::process::Meter;
 use super::runner::{ScenarioError, ScenarioRunner};
+use crate::cluster::node_config::NodeConfig;
+use crate::cluster::server::{Kind, Server};
+use crate::host::process::Meter;
 use crate::load::{Access, KeyOrder, Plan, Report, Shape, Span, WindowEdge, Workload, run_as, users};
-use crate::table::measure::VALUE_BYTES;
-use crate::table::node_config::NodeConfig;
-use crate::table::server::{Kind, Server};
+use crate::scenario::requests::VALUE_BYTES;
 
 /// One write workload and one read workload.
 const WORKLOADS: [Workload; 2] = [Workload::Put, Workload::LinearizableRange];

@@ -3,12 +3,12 @@
 use tokio::time::{Instant, sleep};
 
 use super::empty_store::{micros, millis};
-use super::process::{Meter, anonymous_bytes, raise_open_files};
 use super::runner::{ScenarioError, ScenarioRunner};
 use super::{Population, PopulationScale};
+use crate::cluster::server::{Kind, Server};
+use crate::host::process::{Meter, anonymous_bytes, raise_open_files};
 use crate::load::watchers::{WatchTarget, WatcherPlan, WatcherPool};
 use crate::load::{Pace, Plan, WindowEdge, Workload, leases, run};
-use crate::table::server::{Kind, Server};
 
 const VALUE_BYTES: usize = 256;
 /// Long enough that no lease expires during a scenario.

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::device::{DeviceWrites, LoopDisk};
-use super::process::{Meter, disk_bytes};
 use super::runner::{ScenarioError, ScenarioRunner};
+use crate::cluster::server::{Kind, Server};
+use crate::host::device::{DeviceWrites, LoopDisk};
+use crate::host::process::{Meter, disk_bytes};
 use crate::load::{KeyOrder, Pace, Plan, Shape, Span, Workload, run};
-use crate::table::server::{Kind, Server};
 
 pub(super) const LIGHT_RATE: u64 = 5;
 pub(super) const LIGHT_VALUE_BYTES: usize = 1_000;

@@ -10,11 +10,11 @@ use nix::errno::Errno;
 
 use super::dataset::{Contents, Dataset, DatasetSpec};
 use super::{Scale, Scenario};
+use crate::cluster::server::{Kind, Server, ServerError};
 use crate::load::{Access, KeyOrder, LoadError, Pace, Plan, Shape, Span, Workload, run};
-use crate::table::measure::{Options, rotated};
-use crate::table::rows::Size;
-use crate::table::server::{Kind, Server, ServerError};
-use crate::table::stats::{Spread, ratios};
+use crate::report::stats::{Spread, ratios};
+use crate::scenario::requests::{Options, rotated};
+use crate::scenario::rows::Size;
 
 /// The reason a scenario failed.
 #[derive(Debug, thiserror::Error)]

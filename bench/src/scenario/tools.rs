@@ -8,9 +8,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use super::dataset::Contents;
-use super::process::peak_bytes;
 use super::runner::{ScenarioError, ScenarioRunner};
-use crate::table::server::{Kind, Server};
+use crate::cluster::server::{Kind, Server};
+use crate::host::process::peak_bytes;
 
 impl ScenarioRunner<'_> {
     /// Starts one process per put, as a script would.

@@ -1,11 +1,11 @@
 //! Whether a few watchers of all keys keep up with heavy writers, as the watch caches of Kubernetes must.
 
 use super::empty_store::millis;
-use super::process::Meter;
 use super::runner::{ScenarioError, ScenarioRunner};
+use crate::cluster::server::Kind;
+use crate::host::process::Meter;
 use crate::load::watchers::{WatchTarget, WatcherPlan, WatcherPool};
 use crate::load::{KeyOrder, Pace, Plan, Shape, Span, WindowEdge, Workload, run};
-use crate::table::server::Kind;
 
 pub(super) const WIDE_WATCHERS: usize = 6;
 pub(super) const WIDE_VALUE_BYTES: usize = 2_000;

@@ -13,9 +13,9 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use crate::table::node_config::NodeConfig;
-use crate::table::server::{Kind, Server, ServerError};
-use crate::table::stats::Spread;
+use crate::cluster::node_config::NodeConfig;
+use crate::cluster::server::{Kind, Server, ServerError};
+use crate::report::stats::Spread;
 
 /// The kinds of start, in the order they are run.
 pub const STARTS: [&str; 4] = ["three new", "three restarted", "restarted, one away", "new, one silent"];

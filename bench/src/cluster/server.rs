@@ -20,12 +20,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::cluster::node_config::NodeConfig;
+use crate::host::cpu::CpuClock;
 use crate::load::access::{Access, Certificate};
 use crate::load::client::{CallError, Caller, Response};
 use crate::load::requests::Requests;
 use crate::load::{KeyOrder, Shape, Workload};
-use crate::table::cpu::CpuClock;
-use crate::table::node_config::NodeConfig;
 
 /// Timeout for a server to acknowledge its first put.
 const START_TIMEOUT: Duration = Duration::from_secs(300);

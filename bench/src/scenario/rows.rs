@@ -1,7 +1,7 @@
 //! The rows and columns of the request table, and detcd's performance goals.
 
+use crate::cluster::server::Kind;
 use crate::load::Workload;
-use crate::table::server::Kind;
 
 /// A workload and client count at which the servers are compared.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

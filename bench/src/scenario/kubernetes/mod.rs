@@ -32,11 +32,11 @@ use std::{fs, io};
 use self::objects::{Objects, Resource};
 use self::report::Results;
 pub use self::settings::{Overrides, Settings};
-use crate::scenario::cluster::Cluster;
+use crate::cluster::server::Kind;
+use crate::scenario::consensus::Cluster;
+use crate::scenario::requests::Options;
+use crate::scenario::rows::Size;
 use crate::scenario::runner::ScenarioError;
-use crate::table::measure::Options;
-use crate::table::rows::Size;
-use crate::table::server::Kind;
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Scenario {

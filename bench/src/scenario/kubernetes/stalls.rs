@@ -20,10 +20,10 @@ use super::report::{Results, quantile_ms};
 use super::settings::Settings;
 use super::writes::{Writer, grant_leases};
 use crate::load::LoadError;
-use crate::scenario::cluster::Cluster;
+use crate::scenario::consensus::Cluster;
 use crate::scenario::metric;
+use crate::scenario::rows::Size;
 use crate::scenario::runner::ScenarioError;
-use crate::table::rows::Size;
 
 const DELETE_RANGE: &str = "/etcdserverpb.KV/DeleteRange";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";

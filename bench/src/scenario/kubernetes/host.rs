@@ -10,10 +10,10 @@ use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::sys::statvfs::statvfs;
 use tokio::time::sleep;
 
-use crate::scenario::cluster::Cluster;
-use crate::scenario::device::DeviceWrites;
-use crate::scenario::process::{anonymous_bytes, store_bytes};
-use crate::table::rows::Size;
+use crate::host::device::DeviceWrites;
+use crate::host::process::{anonymous_bytes, store_bytes};
+use crate::scenario::consensus::Cluster;
+use crate::scenario::rows::Size;
 
 pub(super) const MEGA: f64 = 1e6;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);

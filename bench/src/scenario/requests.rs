@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use nix::errno::Errno;
 
+use crate::cluster::server::{Kind, Server, ServerError};
 use crate::load::{KeyOrder, LoadError, Pace, Plan, Report, Shape, Span, WindowEdge, Workload, run};
-use crate::table::rows::{Figure, Row, Size, rows};
-use crate::table::server::{Kind, Server, ServerError};
-use crate::table::stats::{Spread, ratios};
+use crate::report::stats::{Spread, ratios};
+use crate::scenario::rows::{Figure, Row, Size, rows};
 
 pub const VALUE_BYTES: usize = 256;
 /// Number of clients that preload the keys for rows that need them.

@@ -19,7 +19,7 @@ use crate::load::framing::Refusal;
 use crate::load::leases::GRANT;
 use crate::load::requests::WrongReply;
 use crate::load::stream::StreamItem;
-use crate::scenario::cluster::Cluster;
+use crate::scenario::consensus::Cluster;
 
 pub(super) const APISERVERS: usize = 3;
 /// Limits a request with all its retries, and any wait for a watch.

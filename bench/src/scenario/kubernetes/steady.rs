@@ -15,12 +15,12 @@ use super::operations;
 use super::report::{Interval, Results, quantile_ms};
 use super::settings::{Schedule, Settings};
 use super::writes::{Writer, grant_leases};
+use crate::host::process::Meter;
 use crate::load::background::BackgroundWork;
 use crate::load::background_load::download_snapshot;
 use crate::load::client::Caller;
 use crate::load::{Latency, LoadError};
-use crate::scenario::cluster::Cluster;
-use crate::scenario::process::Meter;
+use crate::scenario::consensus::Cluster;
 use crate::scenario::runner::ScenarioError;
 use crate::scenario::{GENERATOR, at_most_of_etcd, metric};
 

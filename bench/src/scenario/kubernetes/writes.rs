@@ -16,7 +16,7 @@ use super::objects::{Objects, Resource};
 use crate::load::LoadError;
 use crate::load::background_load::TXN;
 use crate::load::timestamp::{self, TIMESTAMP_BYTES};
-use crate::scenario::cluster::Cluster;
+use crate::scenario::consensus::Cluster;
 
 /// The default of kube-apiserver's lease manager.
 pub(super) const OBJECTS_PER_LEASE: u64 = 1000;

@@ -13,18 +13,18 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::empty_store::{micros, millis};
-use super::process::Meter;
 use super::runner::{HALF_READS, ScenarioError, ScenarioRunner};
 use super::{ClusterScale, ClusterScenario, Scale};
+use crate::cluster::node_config::NodeConfig;
+use crate::cluster::server::{Kind, Server};
+use crate::host::cpu::CpuClock;
+use crate::host::process::Meter;
 use crate::load::access::{Access, Certificate};
 use crate::load::client::{CallError, Caller, Response};
 use crate::load::requests::{Requests, Rpc};
 use crate::load::{KeyOrder, LoadError, Pace, Plan, Shape, Span, WindowEdge, Workload, run};
-use crate::table::cpu::CpuClock;
-use crate::table::node_config::NodeConfig;
-use crate::table::rows::Size;
-use crate::table::server::{Kind, Server};
-use crate::table::stats::Spread;
+use crate::report::stats::Spread;
+use crate::scenario::rows::Size;
 
 pub const MEMBERS: usize = 3;
 const VALUE_BYTES: usize = 256;

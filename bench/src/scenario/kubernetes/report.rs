@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use super::settings::Settings;
+use crate::cluster::server::Kind;
 use crate::load::Latency;
+use crate::report::markdown::dash;
+use crate::report::stats::Spread;
 use crate::scenario::Metric;
 use crate::scenario::empty_store::millis;
 use crate::scenario::markdown::goal_cells;
-use crate::table::markdown::dash;
-use crate::table::server::Kind;
-use crate::table::stats::Spread;
 
 /// One server's results for one scenario. All servers have the same metrics in the same order.
 #[derive(Default)]

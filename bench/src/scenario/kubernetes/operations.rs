@@ -12,11 +12,11 @@ use super::objects::Resource;
 use super::report::{Results, quantile_ms};
 use super::settings::Settings;
 use super::writes::Writer;
+use crate::host::process::Meter;
 use crate::load::client::Caller;
 use crate::load::{Latency, LoadError};
-use crate::scenario::cluster::Cluster;
+use crate::scenario::consensus::Cluster;
 use crate::scenario::empty_store::micros;
-use crate::scenario::process::Meter;
 use crate::scenario::runner::ScenarioError;
 use crate::scenario::{at_most, at_most_of_etcd, metric};
 

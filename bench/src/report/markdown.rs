@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use crate::table::machine::Machine;
-use crate::table::measure::{RowResult, VALUE_BYTES};
-use crate::table::node_config::COMMON_FLAGS;
-use crate::table::pauses::Pauses;
-use crate::table::rows::{Bound, Figure, Goal, goals};
-use crate::table::server::Kind;
-use crate::table::stats::Spread;
+use crate::cluster::node_config::COMMON_FLAGS;
+use crate::cluster::server::Kind;
+use crate::host::machine::Machine;
+use crate::host::pauses::Pauses;
+use crate::report::stats::Spread;
+use crate::scenario::requests::{RowResult, VALUE_BYTES};
+use crate::scenario::rows::{Bound, Figure, Goal, goals};
 
 /// The environment and parameters of a benchmark run.
 #[derive(Clone, Debug)]
@@ -224,8 +224,8 @@ mod tests {
 
     use super::*;
     use crate::load::Workload;
-    use crate::table::measure::Cell;
-    use crate::table::rows::{Row, Size, rows};
+    use crate::scenario::requests::Cell;
+    use crate::scenario::rows::{Row, Size, rows};
 
     fn run_info() -> RunInfo {
         RunInfo {

@@ -1,0 +1,4 @@
+//! Starts servers.
+
+pub mod node_config;
+pub mod server;

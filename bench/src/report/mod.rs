@@ -1,0 +1,4 @@
+//! The report.
+
+pub mod markdown;
+pub mod stats;
