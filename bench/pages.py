@@ -86,10 +86,11 @@ OWN_TABLES = {
         "Linearizable get p99, ms": ("cluster fixed rate", "range p99 ms"),
     },
 }
+FEW_PODS = ("few-pods", "kubernetes load")
 HEADLINES = {
-    "Kubernetes load of 5,000 nodes with few pods: pod write p50, ms": ("few-pods", "pod write p50, ms"),
-    "p99 of those writes, with a compaction every 15 s, ms": ("few-pods", "pod write p99, ms"),
-    "Store with its 30,000 compressible pods, MB": ("few-pods", "store after the preload, MB"),
+    "Kubernetes load of 5,000 nodes with few pods: pod write p50, ms": (*FEW_PODS, "pod write p50, ms"),
+    "p99 of those writes, with a compaction every 15 s, ms": (*FEW_PODS, "pod write p99, ms"),
+    "Store with its 30,000 compressible pods, MB": (*FEW_PODS, "store after the preload, MB"),
 } | {label: source for label, source in SCENARIOS.items() if not re.search("one client|before|download|CPU", label)}
 
 
@@ -142,12 +143,13 @@ def comparison(reports: Reports, figures: Mapping[str, Row]) -> str:
 
 
 def request_rows(reports: Reports) -> list[Row]:
-    loads = [row[:2] for row in reports.rows("requests") if row[1].isdigit() and row[2] == "detcd"]
-    cells = {
-        (load, clients): [reports.cells("requests", load, clients, server) for server in SERVERS]
-        for load, clients in loads
-    }
-    return [[*name, *interleaved(detcd, etcd, [0, 2, 4])] for name, (detcd, etcd) in cells.items()]
+    """The name of such a scenario is its load and its number of clients."""
+    names = [row[0] for row in reports.rows("requests") if row[1:2] == ["CPU µs/request"]]
+    figures = ["requests/s", "p99 ms", "CPU µs/request"]
+    return [
+        [*name.rsplit(" ", 1), *(cell for figure in figures for cell in reports.cells("requests", name, figure)[:2])]
+        for name in names
+    ]
 
 
 def sick_rows(reports: Reports) -> list[Row]:
@@ -170,7 +172,7 @@ def overload_rows(reports: Reports) -> list[Row]:
 def kubernetes_rows(reports: Reports) -> list[Row]:
     columns = [("few-pods", 0), ("few-pods", 1), ("5000-nodes", 0), ("100000-nodes", 0)]
     return [
-        [name[0].upper() + name[1:], *(reports.cells(part, name)[server] for part, server in columns)]
+        [name[0].upper() + name[1:], *(reports.cells(part, "kubernetes load", name)[server] for part, server in columns)]
         for name in KUBERNETES
     ]
 
@@ -213,12 +215,12 @@ def write_own_table(reports: Reports, part: str, commit: str) -> None:
 
 def filled(page: str, tables: dict[str, str]) -> str:
     """Leaves the page's other tables as they are."""
-    return re.sub(
-        r"<!-- ([\w-]+) -->\n.*?<!-- end -->",
-        lambda match: f"<!-- {match[1]} -->\n\n{tables[match[1]]}\n\n<!-- end -->" if match[1] in tables else match[0],
-        page,
-        flags=re.DOTALL,
-    )
+
+    def replace(match: re.Match[str]) -> str:
+        name = match[1]
+        return f"<!-- {name} -->\n\n{tables[name]}\n\n<!-- end -->" if name in tables else match[0]
+
+    return re.sub(r"<!-- ([\w-]+) -->\n.*?<!-- end -->", replace, page, flags=re.DOTALL)
 
 
 def draw_chart(name: str, title: str, bars: Iterable[Row]) -> None:

@@ -1,14 +1,16 @@
 //! Compares the startup time of three-member detcd and etcd clusters, alternating between the two.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "this binary prints the table and its progress")]
 
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Parser;
-use detcd_bench::cluster::server::{Kind, version};
+use detcd_bench::cluster::{ClusterSpec, Kind, version};
 use detcd_bench::host::machine::Machine;
-use detcd_bench::scenario::starts::{round, table};
+use detcd_bench::report::markdown;
+use detcd_bench::scenario::{runner, starts};
 use detcd_bench::stop::until_signalled;
 
 /// Compares the startup time of three-member detcd and etcd clusters.
@@ -47,7 +49,8 @@ async fn main() -> ExitCode {
 
 async fn compare(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
     let programs = [(Kind::Detcd, &arguments.detcd), (Kind::Etcd, &arguments.etcd)];
-    let programs: Vec<_> = programs.into_iter().filter_map(|(kind, path)| Some((kind, path.as_ref()?))).collect();
+    let programs: BTreeMap<_, _> =
+        programs.into_iter().filter_map(|(kind, path)| Some((kind, path.as_ref()?))).collect();
     if programs.is_empty() {
         return Err("at least one of --detcd and --etcd is required".into());
     }
@@ -59,19 +62,14 @@ async fn compare(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
             }
         });
     }
-    let mut times: Vec<_> = programs.iter().map(|(kind, _)| (*kind, Vec::new())).collect();
-    for _ in 0..arguments.rounds {
-        for ((kind, program), (_, times)) in programs.iter().zip(&mut times) {
-            let durations = round(*kind, program, &arguments.directory).await?;
-            eprintln!("{kind:<5} {}", durations.map(|time| format!("{:.2}", time.as_secs_f64())).join("  "));
-            times.push(durations);
-        }
-    }
+    let scenario = starts::scenario(|kind| ClusterSpec::new(kind, programs[&kind], &arguments.directory));
+    let kinds: Vec<Kind> = programs.keys().copied().collect();
+    let results = runner::run(vec![scenario], &kinds, arguments.rounds, &|line| eprintln!("{line}")).await?;
     for (kind, program) in &programs {
         println!("- {kind}: {}", version(program)?);
     }
     let Machine { cores, processor, .. } = Machine::detect();
     println!("- {cores} cores, {processor}; {} spinning threads", arguments.busy);
-    println!("- median, minimum and maximum of {} starts\n\n{}", arguments.rounds, table(&times));
+    println!("- median, minimum and maximum of {} starts\n\n{}", arguments.rounds, markdown::scenarios(&results));
     Ok(())
 }

@@ -1,10 +1,9 @@
-//! A loop device with ext4, and the write counters of block devices.
+//! The write counters of block devices.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::path::Path;
 
 use nix::sys::stat::{major, minor};
 
@@ -33,36 +32,6 @@ impl DeviceWrites {
         let field = |index| stat.split_whitespace().nth(index)?.parse::<u64>().ok();
         Some(Self { bytes: field(WRITE_SECTORS_FIELD)? * SECTOR_BYTES, flushes: field(FLUSHES_FIELD)? })
     }
-}
-
-/// A mounted file system. Dropping it unmounts it, which also detaches its loop device.
-#[derive(Debug)]
-pub struct LoopDisk {
-    pub path: PathBuf,
-}
-
-impl LoopDisk {
-    /// Mounts ext4 below `directory`. `None` if that is not possible, for example without root.
-    pub fn mount(directory: &Path, mebibytes: u64) -> Option<Self> {
-        let (image, path) = (directory.join("image"), directory.join("mount"));
-        fs::create_dir_all(&path).ok()?;
-        File::create(&image).ok()?.set_len(mebibytes << 20).ok()?;
-        // With lazy initialization, the kernel would write inode tables during the measurement.
-        let options = ["-q", "-b", "4096", "-E", "lazy_itable_init=0,lazy_journal_init=0"];
-        let is_mounted = succeeds(Command::new("mkfs.ext4").args(options).arg(&image))
-            && succeeds(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&path));
-        is_mounted.then(|| Self { path })
-    }
-}
-
-impl Drop for LoopDisk {
-    fn drop(&mut self) {
-        succeeds(Command::new("umount").arg("--lazy").arg(&self.path));
-    }
-}
-
-fn succeeds(command: &mut Command) -> bool {
-    command.stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok_and(|status| status.success())
 }
 
 #[cfg(test)]

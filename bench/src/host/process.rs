@@ -99,10 +99,20 @@ struct Reading {
 /// CPU usage over an interval.
 #[derive(Clone, Copy, Debug)]
 pub struct Cost {
+    pub elapsed: Duration,
+    /// Number of server processes.
+    pub servers: usize,
     /// CPU time of the server, or of all members of a cluster.
     pub server: Duration,
     /// Cores that the generator kept busy.
     pub generator: f64,
+}
+
+impl Cost {
+    /// Cores that the servers kept busy.
+    pub fn server_cores(&self) -> f64 {
+        self.server.div_duration_f64(self.elapsed)
+    }
 }
 
 impl Meter {
@@ -125,7 +135,8 @@ impl Meter {
         let now = Reading::now(&self.servers, self.generator)?;
         let generator = now.generator.saturating_sub(initial.generator).as_secs_f64();
         let server = now.server.saturating_sub(initial.server);
-        Ok(Cost { server, generator: generator / now.at.duration_since(initial.at).as_secs_f64() })
+        let elapsed = now.at.duration_since(initial.at);
+        Ok(Cost { elapsed, servers: self.servers.len(), server, generator: generator / elapsed.as_secs_f64() })
     }
 }
 

@@ -1,315 +1,143 @@
-//! Renders the Markdown report: machine, reproduction commands, results, ratios and a verdict for every goal.
+//! Renders the report: the method, the machine, and one table of all figures. `bench/pages.py` parses it.
 
-use std::time::Duration;
+use std::io;
 
-use crate::cluster::node_config::COMMON_FLAGS;
-use crate::cluster::server::Kind;
+use super::results::{Figure, Goal, Results};
+use super::stats::Spread;
+use crate::cluster::{COMMON_FLAGS, Kind, version};
 use crate::host::machine::Machine;
 use crate::host::pauses::Pauses;
-use crate::report::stats::Spread;
-use crate::scenario::requests::{RowResult, VALUE_BYTES};
-use crate::scenario::rows::{Bound, Figure, Goal, goals};
+use crate::options::Options;
 
-/// The environment and parameters of a benchmark run.
-#[derive(Clone, Debug)]
-pub struct RunInfo {
-    pub machine: Machine,
-    /// Whole-machine pauses under load.
-    pub pauses: Pauses,
-    /// Each server's `--version` line.
-    pub versions: Vec<(Kind, String)>,
-    pub rounds: usize,
-    /// Length of each measurement window.
-    pub measured: Duration,
-    /// Size of the key space.
-    pub keys: u64,
-    /// Clients beyond this number share connections.
-    pub connections_max: usize,
-    /// Number of puts used to build each preloaded dataset.
-    pub dataset: u64,
+const DASH: &str = "–";
+
+/// The start of the report. It measures the machine's pauses, which takes a few seconds.
+pub fn introduction(options: &Options) -> io::Result<String> {
+    let Options { rounds, seconds, keys, connections_max, dataset, directory, .. } = options;
+    let mut versions = String::new();
+    for (kind, program) in options.programs() {
+        versions += &format!("- {kind}: {}\n", version(program)?);
+    }
+    let Machine { cores, processor, memory_mib, kernel } = Machine::detect();
+    let pauses = Pauses::measure(cores, directory, options.warm_up() * 3)
+        .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", directory.display())))?;
+    Ok(format!(
+        "# Benchmarks\n\n\
+         detcd, etcd and a *floor* under the same load from the same generator. The floor is a baseline server: the \
+         same gRPC stack, which persists puts with a group-committed fdatasync into a preallocated file and does \
+         nothing else.\n\n\
+         Each figure is the median of {rounds} rounds, with the minimum and maximum in brackets. Every round starts \
+         each server anew, one at a time, in rotating order. Ratios are computed within each round. Unless noted, a \
+         round measures {seconds} s, values have 256 bytes, and keys are picked at random from {keys}. Each client has \
+         its own connection, up to {connections_max}; beyond that, they share. Only requests without an error status \
+         are measured, and watchers received exactly the expected events.\n\n\
+         CPU is the user and system time of the servers' processes. The generator runs on the same cores. If \
+         *generator, cores busy* is near their number, the generator is the bottleneck.\n\n\
+         ## Machine\n\n\
+         - {cores} cores, {processor}\n\
+         - {memory_mib} MiB of memory\n\
+         - Linux {kernel}\n\
+         - with all cores busy and three files being synced, it pauses {:.1} times per second (median {:.1} ms)\n\
+         {versions}\n\
+         ## Reproducing\n\n\
+         ```sh\n\
+         cargo build --release -p detcd-server -p detcd-bench\n\
+         target/release/detcd-bench --detcd target/release/detcd --floor target/release/detcd-floor --etcd ETCD \
+         --rounds {rounds} --seconds {seconds} --keys {keys} --connections-max {connections_max} --dataset {dataset} \
+         --out target/bench.md\n\
+         ```\n\n\
+         `ETCD` is the path of an etcd binary. It and detcd get the same flags: addresses, directory and `{}`.\n",
+        pauses.per_second,
+        pauses.median.as_secs_f64() * 1e3,
+        COMMON_FLAGS.join(" "),
+    ))
 }
 
-/// Whether a goal is met.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Verdict {
-    Pass,
-    Fail,
-    /// One of the two servers was not measured in that row.
-    Unknown,
+/// Describes the scenarios, and lists their figures with a verdict for every goal.
+pub fn scenarios(all: &[Results]) -> String {
+    let has_floor = all.iter().any(|results| results.samples.contains_key(&Kind::Floor));
+    let others: &[Kind] = if has_floor { &[Kind::Etcd, Kind::Floor] } else { &[Kind::Etcd] };
+    let mut text = "## Scenarios\n\n".to_owned();
+    for Results { name, description, .. } in all {
+        text += &format!("- **{name}**: {description}\n");
+    }
+    let headings: String = others.iter().map(|kind| format!(" {kind} | detcd / {kind} |")).collect();
+    text += &format!("\n| scenario | figure | detcd |{headings} goal | verdict |\n");
+    text += &format!("|---|---|--:|{}---|---|\n", "--:|--:|".repeat(others.len()));
+    for results in all {
+        if results.figures().is_empty() {
+            text += &format!("| {} | not measured |\n", results.name);
+        }
+        for figure in results.figures() {
+            text += &row(results, figure, others);
+        }
+    }
+    text
 }
 
-/// Returns the verdict for a goal and the ratio it is based on.
-pub fn evaluate(goal: &Goal, table: &[RowResult]) -> (Verdict, Option<Spread>) {
-    let result = table.iter().find(|result| result.row == goal.row);
-    let ratio = result.and_then(|result| result.ratio(goal.against, goal.figure));
-    let verdict = match ratio {
-        None => Verdict::Unknown,
-        Some(ratio) if goal.bound.is_met_by(ratio.median) => Verdict::Pass,
-        Some(_) => Verdict::Fail,
+fn row(results: &Results, Figure { name, decimals, .. }: &Figure, others: &[Kind]) -> String {
+    let server_cell = |kind| match results.is_unimplemented(kind) {
+        true => "not served".to_owned(),
+        false => spread_cell(results.spread(kind, name), *decimals),
     };
-    (verdict, ratio)
-}
-
-/// Renders the whole report as Markdown. `headline` precedes the tables, and `extra_lines` follow them.
-pub fn render(run_info: &RunInfo, headline: Vec<String>, table: &[RowResult], extra_lines: Vec<String>) -> String {
-    let mut lines = introduction(run_info);
-    lines.extend(reproduction(run_info));
-    lines.extend(headline);
-    if !table.is_empty() {
-        lines.extend(figures(table));
-        lines.extend(comparisons(table));
-        lines.extend(verdicts(table));
+    let mut cells = vec![results.name.clone(), name.clone(), server_cell(Kind::Detcd)];
+    for &kind in others {
+        cells.extend([server_cell(kind), spread_cell(results.ratio(kind, name), 2)]);
     }
-    lines.extend(extra_lines);
-    while lines.last().is_some_and(String::is_empty) {
-        lines.pop();
+    let goals = results.goals.iter().filter(|(figure, _)| figure == name);
+    let (goals, verdicts): (Vec<_>, Vec<_>) =
+        goals.map(|&(_, goal)| (describe(goal), verdict(results.meets(name, goal)).to_owned())).unzip();
+    cells.extend([goals, verdicts].map(|parts| if parts.is_empty() { DASH.to_owned() } else { parts.join("; ") }));
+    format!("| {} |\n", cells.join(" | "))
+}
+
+fn spread_cell(spread: Option<Spread>, decimals: usize) -> String {
+    match spread {
+        None => DASH.to_owned(),
+        Some(Spread { median, min, max }) if min == max => format!("{median:.decimals$}"),
+        Some(Spread { median, min, max }) => format!("{median:.decimals$} ({min:.decimals$}–{max:.decimals$})"),
     }
-    lines.join("\n") + "\n"
 }
 
-fn introduction(run_info: &RunInfo) -> Vec<String> {
-    let RunInfo { machine, pauses, rounds, measured, keys, connections_max, .. } = run_info;
-    let mut lines = vec![
-        "# Benchmarks".to_owned(),
-        String::new(),
-        "detcd, etcd and a *floor* under the same load from the same generator. The floor is a baseline server: \
-         the same gRPC stack, which persists puts with a group-committed fdatasync into a preallocated file \
-         and does nothing else."
-            .to_owned(),
-        String::new(),
-        format!(
-            "Each figure is the median of {rounds} rounds of {} s, with the minimum and maximum in brackets. Every \
-             round starts each server on an empty directory, one at a time, in rotating order. Values are \
-             {VALUE_BYTES} bytes; keys are picked at random from {keys}. Clients run in a closed loop. Each has its \
-             own connection, up to {connections_max}; beyond that, they share. The generator runs \
-             on the same cores as the server. CPU is the user and system time of the server's process.",
-            measured.as_secs_f64(),
-        ),
-        String::new(),
-        "## Machine".to_owned(),
-        String::new(),
-        format!("- {} cores, {}", machine.cores, machine.processor),
-        format!("- {} MiB of memory", machine.memory_mib),
-        format!("- Linux {}", machine.kernel),
-        format!(
-            "- with all cores busy and three files being synced, it pauses {:.1} times per second (median {:.1} ms)",
-            pauses.per_second,
-            pauses.median.as_secs_f64() * 1e3,
-        ),
-    ];
-    lines.extend(run_info.versions.iter().map(|(kind, version)| format!("- {kind}: {version}")));
-    lines.push(String::new());
-    lines
-}
-
-fn reproduction(run_info: &RunInfo) -> Vec<String> {
-    let run = format!(
-        "target/release/detcd-bench --detcd target/release/detcd --floor target/release/detcd-floor --etcd ETCD \
-         --rounds {} --seconds {} --keys {} --connections-max {} --dataset {} --out target/bench.md",
-        run_info.rounds,
-        run_info.measured.as_secs(),
-        run_info.keys,
-        run_info.connections_max,
-        run_info.dataset,
-    );
-    vec![
-        "## Reproducing".to_owned(),
-        String::new(),
-        "```sh".to_owned(),
-        "cargo build --release -p detcd-server -p detcd-bench".to_owned(),
-        run,
-        "```".to_owned(),
-        String::new(),
-        format!(
-            "`ETCD` is the path of an etcd binary. It and detcd get the same flags: addresses, directory and `{}`.",
-            COMMON_FLAGS.join(" "),
-        ),
-        String::new(),
-    ]
-}
-
-fn figures(table: &[RowResult]) -> Vec<String> {
-    let headings = Figure::ALL.map(Figure::heading).join(" | ");
-    let mut lines = vec![
-        "## Figures".to_owned(),
-        String::new(),
-        format!("| load | clients | server | {headings} |"),
-        format!("|---|--:|---|{}", "--:|".repeat(Figure::ALL.len())),
-    ];
-    for result in table {
-        for &kind in result.cells.keys() {
-            let cells = Figure::ALL.map(|figure| {
-                let format_value = |value| figure.format(value);
-                result.spread(kind, figure).map_or_else(dash, |spread| format_spread(&spread, format_value))
-            });
-            let name = result.row.name();
-            let clients = result.row.clients;
-            lines.push(format!("| {name} | {clients} | {kind} | {} |", cells.join(" | ")));
-        }
+fn describe(goal: Goal) -> String {
+    let rounded = |limit: f64| (limit * 100.0).round() / 100.0;
+    match goal {
+        Goal::AtMost(limit) => format!("at most {}", rounded(limit)),
+        Goal::AtMostOf(against, limit) => format!("at most {} × {against}", rounded(limit)),
+        Goal::AtLeastOf(against, limit) => format!("at least {} × {against}", rounded(limit)),
     }
-    lines.push(String::new());
-    lines
 }
 
-fn comparisons(table: &[RowResult]) -> Vec<String> {
-    let headings = Figure::ALL.map(|figure| figure.heading().split(' ').next().unwrap_or_default()).join(" | ");
-    let mut lines = vec![
-        "## Ratios".to_owned(),
-        String::new(),
-        "detcd's figure divided by the other server's, round by round. Throughput is better above 1, all others below."
-            .to_owned(),
-        String::new(),
-        format!("| load | clients | against | {headings} |"),
-        format!("|---|--:|---|{}", "--:|".repeat(Figure::ALL.len())),
-    ];
-    for result in table {
-        for against in [Kind::Etcd, Kind::Floor] {
-            let ratios = Figure::ALL.map(|figure| result.ratio(against, figure));
-            if ratios.iter().all(Option::is_none) {
-                continue;
-            }
-            let cells = ratios.map(|ratio| ratio.map_or_else(dash, |spread| format_spread(&spread, format_ratio)));
-            let name = result.row.name();
-            let clients = result.row.clients;
-            lines.push(format!("| {name} | {clients} | {against} | {} |", cells.join(" | ")));
-        }
+fn verdict(is_met: Option<bool>) -> &'static str {
+    match is_met {
+        Some(true) => "pass",
+        Some(false) => "**missed**",
+        None => "not measured",
     }
-    lines.push(String::new());
-    lines
-}
-
-fn verdicts(table: &[RowResult]) -> Vec<String> {
-    let mut lines = vec![
-        "## Goals".to_owned(),
-        String::new(),
-        "| load | clients | figure | goal | measured | verdict |".to_owned(),
-        "|---|--:|---|---|--:|---|".to_owned(),
-    ];
-    for goal in goals() {
-        let (verdict, ratio) = evaluate(&goal, table);
-        let target = match goal.bound {
-            Bound::AtMost(limit) => format!("at most {limit} × {}", goal.against),
-            Bound::AtLeast(limit) => format!("at least {limit} × {}", goal.against),
-        };
-        let verdict = match verdict {
-            Verdict::Pass => "pass",
-            Verdict::Fail => "**missed**",
-            Verdict::Unknown => "not measured",
-        };
-        let measured = ratio.map_or_else(dash, |spread| format_spread(&spread, format_ratio));
-        let name = goal.row.name();
-        let clients = goal.row.clients;
-        let figure = goal.figure.heading();
-        lines.push(format!("| {name} | {clients} | {figure} | {target} | {measured} | {verdict} |"));
-    }
-    lines.push(String::new());
-    lines
-}
-
-pub(crate) fn format_spread(spread: &Spread, format_value: impl Fn(f64) -> String) -> String {
-    format!("{} ({}–{})", format_value(spread.median), format_value(spread.min), format_value(spread.max))
-}
-
-pub(crate) fn format_ratio(ratio: f64) -> String {
-    format!("{ratio:.2}")
-}
-
-pub(crate) fn dash() -> String {
-    "–".to_owned()
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
+    use super::super::results::tests::results;
     use super::*;
-    use crate::load::Workload;
-    use crate::scenario::requests::Cell;
-    use crate::scenario::rows::{Row, Size, rows};
 
-    fn run_info() -> RunInfo {
-        RunInfo {
-            machine: Machine { cores: 2, processor: "P".to_owned(), memory_mib: 2048, kernel: "6.1".to_owned() },
-            pauses: Pauses::default(),
-            versions: vec![(Kind::Etcd, "etcd Version: 3.7.3".to_owned())],
-            rounds: 1,
-            measured: Duration::from_secs(5),
-            keys: 10_000,
-            connections_max: 100,
-            dataset: 1_000_000,
-        }
-    }
-
-    fn table(kinds: &[(Kind, Cell)]) -> Vec<RowResult> {
-        let cells = |row: Row| -> BTreeMap<Kind, Vec<Cell>> {
-            kinds
-                .iter()
-                .filter(|(kind, _)| row.is_supported_by(*kind))
-                .map(|&(kind, cell)| (kind, vec![cell]))
-                .collect()
-        };
-        rows(Size::Full).into_iter().map(|row| RowResult { row, cells: cells(row) }).collect()
-    }
-
-    fn cell(per_second: f64, latency_ms: f64, cpu_us: f64) -> Cell {
-        Cell { per_second, p50_ms: latency_ms, p99_ms: latency_ms, p999_ms: latency_ms, cpu_us }
+    fn last_line(results: Results) -> String {
+        scenarios(&[results]).lines().last().unwrap().to_owned()
     }
 
     #[test]
-    fn goals_are_evaluated_by_median_ratio() {
-        let good = table(&[
-            (Kind::Detcd, cell(3000.0, 1.0, 28.0)),
-            (Kind::Etcd, cell(1000.0, 4.0, 90.0)),
-            (Kind::Floor, cell(3500.0, 0.9, 25.0)),
-        ]);
-        assert!(goals().iter().all(|goal| evaluate(goal, &good).0 == Verdict::Pass));
-        let bad = table(&[
-            (Kind::Detcd, cell(1000.0, 4.0, 90.0)),
-            (Kind::Etcd, cell(1000.0, 4.0, 90.0)),
-            (Kind::Floor, cell(3500.0, 0.9, 25.0)),
-        ]);
-        assert!(goals().iter().all(|goal| evaluate(goal, &bad).0 == Verdict::Fail));
+    fn row_has_ranges_ratios_and_a_verdict_for_each_goal() {
+        let mut all = results(&[(Kind::Detcd, &[1.0, 3.0]), (Kind::Etcd, &[10.0, 10.0]), (Kind::Floor, &[1.0, 3.0])]);
+        all.goals = vec![("f", Goal::AtMostOf(Kind::Etcd, 1.0 / 3.0)), ("f", Goal::AtLeastOf(Kind::Floor, 2.0))];
+        let expected = "| s | f | 2.0 (1.0–3.0) | 10.0 | 0.20 (0.10–0.30) | 2.0 (1.0–3.0) | 1.00 | \
+                        at most 0.33 × etcd; at least 2 × floor | pass; **missed** |";
+        assert_eq!(last_line(all), expected);
     }
 
     #[test]
-    fn goal_against_unmeasured_server_is_unknown() {
-        let without_etcd = table(&[(Kind::Detcd, cell(3000.0, 1.0, 30.0)), (Kind::Floor, cell(3500.0, 0.9, 25.0))]);
-        for goal in goals() {
-            let expected = if goal.against == Kind::Floor { Verdict::Pass } else { Verdict::Unknown };
-            assert_eq!(evaluate(&goal, &without_etcd).0, expected, "{goal:?}");
-        }
-        let report = render(&run_info(), Vec::new(), &without_etcd, Vec::new());
-        assert!(report.contains("not measured"));
-        assert!(!report.contains("| etcd |"));
-    }
-
-    #[test]
-    fn extra_sections_are_appended_with_or_without_table() {
-        let extra_lines = vec!["## More".to_owned(), String::new(), "of it".to_owned(), String::new()];
-        let without = render(&run_info(), Vec::new(), &[], extra_lines.clone());
-        assert!(without.ends_with("\n\n## More\n\nof it\n"), "{without}");
-        assert!(!without.contains("## Figures") && !without.contains("## Goals"));
-        let with = render(&run_info(), Vec::new(), &table(&[(Kind::Etcd, cell(1.0, 1.0, 1.0))]), extra_lines);
-        assert!(with.contains("| not measured |\n\n## More\n"), "{with}");
-    }
-
-    #[test]
-    fn report_shows_results_ratios_and_verdicts() {
-        let both = table(&[(Kind::Detcd, cell(3000.0, 1.0, 30.0)), (Kind::Etcd, cell(1000.0, 4.0, 60.0))]);
-        let report = render(&run_info(), Vec::new(), &both, Vec::new());
-        let detcd = "| put | 1 | detcd | 3000 (3000–3000) | 1.00 (1.00–1.00) | 1.00 (1.00–1.00) | 1.00 (1.00–1.00) | \
-                     30.0 (30.0–30.0) |";
-        assert!(report.contains(detcd), "{report}");
-        assert!(
-            report.contains("| put | 1000 | requests/s | at least 2 × etcd | 3.00 (3.00–3.00) | pass |"),
-            "{report}"
-        );
-        assert!(
-            report.contains("| put | 1000 | CPU µs/request | at most 0.4 × etcd | 0.50 (0.50–0.50) | **missed** |")
-        );
-        assert!(report.contains("--rounds 1 --seconds 5 --keys 10000 --connections-max 100 --dataset 1000000 --out"));
-        assert!(report.contains("- etcd: etcd Version: 3.7.3"));
-        let mixed = Row { workload: Workload::Mixed { reads_percent: 90 }, clients: 100 }.name();
-        assert!(report.contains(&format!("| {mixed} | 100 | etcd | 3.00 (3.00–3.00) |")), "{report}");
+    fn server_that_lacks_a_method_gets_no_figure_and_no_verdict() {
+        let mut unserved = Results { goals: vec![("f", Goal::AtMost(1.5))], ..results(&[(Kind::Etcd, &[2.0])]) };
+        unserved.samples.insert(Kind::Detcd, vec![None]);
+        assert_eq!(last_line(unserved), "| s | f | not served | 2.0 | – | at most 1.5 | not measured |");
     }
 }

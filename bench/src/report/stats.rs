@@ -1,4 +1,4 @@
-//! Medians over rounds, and ratios between servers.
+//! The median and range of repeated measurements.
 
 /// Median, minimum and maximum across rounds.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -24,11 +24,6 @@ impl Spread {
     }
 }
 
-/// The per-round ratio `ours / theirs`. Rounds in which `theirs` is zero are skipped.
-pub fn ratios(ours: &[f64], theirs: &[f64]) -> Vec<f64> {
-    ours.iter().zip(theirs).filter(|(_, theirs)| 0.0 < **theirs).map(|(ours, theirs)| ours / theirs).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -39,12 +34,5 @@ mod tests {
         assert_eq!(Spread::of(&[4.0]), Some(Spread { median: 4.0, min: 4.0, max: 4.0 }));
         assert_eq!(Spread::of(&[9.0, 1.0, 2.0]), Some(Spread { median: 2.0, min: 1.0, max: 9.0 }));
         assert_eq!(Spread::of(&[8.0, 1.0, 2.0, 4.0]), Some(Spread { median: 3.0, min: 1.0, max: 8.0 }));
-    }
-
-    #[test]
-    fn ratios_are_computed_per_round() {
-        assert_eq!(ratios(&[2.0, 9.0], &[4.0, 3.0]), [0.5, 3.0]);
-        assert_eq!(ratios(&[2.0, 9.0], &[0.0, 3.0]), [3.0]);
-        assert!(ratios(&[2.0], &[]).is_empty());
     }
 }

@@ -2,68 +2,86 @@
 
 use tokio::time::{Instant, sleep};
 
-use super::empty_store::{micros, millis};
-use super::runner::{ScenarioError, ScenarioRunner};
-use super::{Population, PopulationScale};
-use crate::cluster::server::{Kind, Server};
-use crate::host::process::{Meter, anonymous_bytes, raise_open_files};
+use super::measure::{idle_percent, micros, millis, run_metered};
+use super::{Context, Measured, Scenario};
+use crate::cluster::Kind;
+use crate::host::process::{anonymous_bytes, raise_open_files};
 use crate::load::watchers::{WatchTarget, WatcherPlan, WatcherPool};
-use crate::load::{Pace, Plan, WindowEdge, Workload, leases, run};
+use crate::load::{Pace, Plan, Workload, leases};
+use crate::report::results::figure;
 
-const VALUE_BYTES: usize = 256;
 /// Long enough that no lease expires during a scenario.
 const LEASE_SECONDS: i64 = 600;
 
-impl ScenarioRunner<'_> {
-    /// Creates the watchers, leases or connections, measures the idle server, then measures puts.
-    pub(super) async fn population(&self, kind: Kind, population: Population) -> Result<Vec<f64>, ScenarioError> {
-        raise_open_files()?;
-        let server = self.server(kind).await?;
-        let started = Instant::now();
-        let (pool, keys) = self.populate(&server, population).await?;
-        let setup_time = started.elapsed();
+#[derive(Clone, Copy)]
+enum Population {
+    /// Single-key watchers. Each stream has its own connection.
+    Watchers {
+        watchers: usize,
+        streams: usize,
+    },
+    Leases(i64),
+}
 
-        sleep(self.options.warm_up).await;
-        let mut meter = Meter::start([server.cpu_clock()?])?;
-        let started = Instant::now();
-        sleep(self.options.measured).await;
-        let idle = meter.read()?.server.as_secs_f64() / started.elapsed().as_secs_f64() * 100.0;
-        let memory = anonymous_bytes(server.process_id())? as f64 / 1e6;
-
-        let plan = self.plan(&server, self.scale.clients, self.shape(Workload::Put, keys, VALUE_BYTES));
-        let mut cost = None;
-        let report =
-            run(
-                &Plan { pace: Pace::Scheduled { per_second: self.scale.population.puts }, ..plan },
-                |edge| match edge {
-                    WindowEdge::Opened => meter.restart(),
-                    WindowEdge::Closed => cost = Some(meter.read()),
-                },
-            )
-            .await?;
-        if let Some(pool) = pool {
-            pool.finish(report.completed).await?;
-        }
-        let cpu = micros(cost.expect("the window has closed")?.server, report.latency.requests());
-        Ok(vec![setup_time.as_secs_f64(), memory, idle, millis(&report.latency, 0.99), cpu])
-    }
-
-    /// Creates the population. Returns its watchers, if any, and the size of the key space for puts.
-    async fn populate(
-        &self,
-        server: &Server,
-        population: Population,
-    ) -> Result<(Option<WatcherPool>, u64), ScenarioError> {
-        let (PopulationScale { watchers, leases, connections, .. }, server) = (self.scale.population, server.address());
-        let (streams, watchers) = match population {
-            Population::Watchers => (self.scale.key_streams, watchers),
-            Population::Connections => (connections, connections),
-            Population::Leases => {
-                leases::grant(server, self.scale.clients, leases, LEASE_SECONDS).await?;
-                return Ok((None, self.options.keys));
+pub(super) fn scenarios<'a>(context: &'a Context<'a>) -> Vec<Scenario<'a>> {
+    let options = context.options;
+    let puts = options.scaled(2_000, 200);
+    let scenario = |name, population| {
+        let setup = match population {
+            Population::Watchers { watchers, streams } => {
+                format!("{watchers} single-key watchers are created on {streams} connections")
             }
+            Population::Leases(count) => format!("{count} leases are granted"),
         };
-        let plan = WatcherPlan { server, connections: streams, streams, watchers, target: WatchTarget::OwnKey };
-        Ok((Some(WatcherPool::start(plan).await?), watchers as u64))
+        let description = format!(
+            "{setup}. Memory is measured while idle. Then {puts} puts per second follow, to watched keys if there \
+             are any."
+        );
+        Scenario::new(name, description, move |kind| measure(context, kind, population, puts))
+    };
+    let connections = options.scaled(10_000, 20);
+    vec![
+        scenario(
+            "many watchers",
+            Population::Watchers { watchers: options.scaled(100_000, 100), streams: options.scaled(100, 4) },
+        ),
+        scenario("many leases", Population::Leases(options.scaled(100_000, 100))),
+        scenario("many connections", Population::Watchers { watchers: connections, streams: connections }),
+    ]
+}
+
+async fn measure(context: &Context<'_>, kind: Kind, population: Population, per_second: u64) -> Measured {
+    raise_open_files()?;
+    let server = context.cluster(kind, 1).await?;
+    let mut shape = context.shape(Workload::Put);
+    let started = Instant::now();
+    let pool = match population {
+        Population::Watchers { watchers, streams } => {
+            shape.keys = watchers as u64;
+            let target = WatchTarget::OwnKey;
+            let plan = WatcherPlan { server: server.address(), connections: streams, streams, watchers, target };
+            Some(WatcherPool::start(plan).await?)
+        }
+        Population::Leases(count) => {
+            leases::grant(server.address(), context.clients, count, LEASE_SECONDS).await?;
+            None
+        }
+    };
+    let setup_time = started.elapsed();
+
+    sleep(context.options.warm_up()).await;
+    let idle = idle_percent(&server, context.options.measured()).await?;
+    let memory = anonymous_bytes(server.process_ids()[0])?;
+    let plan = Plan { pace: Pace::Scheduled { per_second }, ..context.plan(&server, context.clients, shape) };
+    let (report, cost) = run_metered(&server, &plan, server.access()).await?;
+    if let Some(pool) = pool {
+        pool.finish(report.completed).await?;
     }
+    Ok(vec![
+        figure("all created, s", 2, setup_time.as_secs_f64()),
+        figure("anonymous memory MB", 0, memory as f64 / 1e6),
+        figure("idle, % of a core", 2, idle),
+        figure("put p99 ms", 2, millis(&report.latency, 0.99)),
+        figure("CPU µs/put", 1, micros(cost.server, report.requests())),
+    ])
 }

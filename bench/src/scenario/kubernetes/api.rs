@@ -12,6 +12,7 @@ use prost::Message;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::objects::Resource;
+use crate::cluster::Cluster;
 use crate::load::LoadError;
 use crate::load::background_load::{COMPACT, RANGE, into_message, refusal_to_error};
 use crate::load::client::{Caller, Response};
@@ -19,7 +20,6 @@ use crate::load::framing::Refusal;
 use crate::load::leases::GRANT;
 use crate::load::requests::WrongReply;
 use crate::load::stream::StreamItem;
-use crate::scenario::consensus::Cluster;
 
 pub(super) const APISERVERS: usize = 3;
 /// Limits a request with all its retries, and any wait for a watch.

@@ -10,10 +10,9 @@ use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::sys::statvfs::statvfs;
 use tokio::time::sleep;
 
+use crate::cluster::Cluster;
 use crate::host::device::DeviceWrites;
 use crate::host::process::{anonymous_bytes, store_bytes};
-use crate::scenario::consensus::Cluster;
-use crate::scenario::rows::Size;
 
 pub(super) const MEGA: f64 = 1e6;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
@@ -56,13 +55,6 @@ pub(super) fn store_megabytes(cluster: &Cluster) -> io::Result<f64> {
         .configs()
         .iter()
         .try_fold(0.0, |largest, config| Ok((store_bytes(&config.data)? as f64 / MEGA).max(largest)))
-}
-
-/// Writes back dirty pages, so that they count toward the phase that dirtied them. The smoke test skips this.
-pub(super) fn flush(size: Size) {
-    if size == Size::Full {
-        nix::unistd::sync();
-    }
 }
 
 /// MB that all processes have written to the cluster's block device since boot. NaN if the file system reports no block

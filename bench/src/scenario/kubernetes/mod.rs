@@ -6,7 +6,7 @@
 //! - `arrivals`: open and closed request loops.
 //! - `steady`, `operations`: the *kubernetes load* scenario.
 //! - `stalls`: the *kubernetes delete* and *kubernetes expiry* scenarios.
-//! - `host`, `report`: memory and disk readings, and the section of the report.
+//! - `host`: memory and disk readings.
 //!
 //! Each scenario runs once per server, on a new cluster. Both servers get the same flags, objects and schedule.
 
@@ -17,89 +17,91 @@ mod host;
 mod objects;
 mod operations;
 mod pod;
-mod report;
 mod settings;
 mod stalls;
 mod steady;
 mod template;
 mod writes;
 
-use std::collections::BTreeMap;
-use std::error::Error;
 use std::path::Path;
 use std::{fs, io};
 
 use self::objects::{Objects, Resource};
-use self::report::Results;
 pub use self::settings::{Overrides, Settings};
-use crate::cluster::server::Kind;
-use crate::scenario::consensus::Cluster;
-use crate::scenario::requests::Options;
-use crate::scenario::rows::Size;
-use crate::scenario::runner::ScenarioError;
+use super::{Context, Measured, Scenario};
+use crate::cluster::{ClusterSpec, Kind};
+use crate::options::Size;
+use crate::report::results::Goal;
 
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum Scenario {
+#[derive(Clone, Copy, Debug)]
+enum Workload {
     Load,
     Delete,
     Expiry,
 }
 
-const SCENARIOS: [(Scenario, &str); 3] = [
-    (Scenario::Load, "kubernetes load"),
-    (Scenario::Delete, "kubernetes delete"),
-    (Scenario::Expiry, "kubernetes expiry"),
-];
-
-/// Runs the selected scenarios and returns their section of the report, which is empty if none is selected.
-pub async fn run(options: &Options, settings: &Settings, log: &dyn Fn(&str)) -> Result<Vec<String>, Box<dyn Error>> {
-    let mut lines = Vec::new();
-    for (scenario, name) in SCENARIOS {
-        // On a busy machine the smoke test's short leases could expire during the preload.
-        let is_skipped = scenario == Scenario::Expiry && options.size == Size::Smoke && options.rows.is_empty();
-        if is_skipped || !options.is_selected(name) {
-            continue;
-        }
-        let mut by_server = BTreeMap::new();
-        for (kind, program) in options.programs.iter().filter(|(kind, _)| *kind != Kind::Floor) {
-            let log = |line: &str| log(&format!("{name}, {kind}: {line}"));
-            let results = tokio::select! {
+pub(super) fn scenarios<'a>(context: &'a Context<'a>, settings: &'a Settings) -> Vec<Scenario<'a>> {
+    let scenario = |name: &'static str, workload, details: String| {
+        let description = format!(
+            "runs once per server, on a {}-member cluster with client and peer TLS and `{}`. Values are {}. Writes are \
+             transactions guarded by mod revision. Latency counts from a request's scheduled time, so it includes \
+             about 1 ms of timer granularity. {details}",
+            settings.members,
+            settings.server_flags().join(" "),
+            if settings.has_random_values { "random bytes" } else { "synthetic Kubernetes objects" },
+        );
+        let measure = move |kind| async move {
+            let log = |line: &str| (context.log)(&format!("{name}, {kind}: {line}"));
+            let low_disk = host::wait_for_low_disk(&context.options.directory, settings.free_bytes_min);
+            tokio::select! {
                 biased;
-                error = host::wait_for_low_disk(&options.directory, settings.free_bytes_min) => Err(error.into()),
-                results = run_on(scenario, *kind, program, &options.directory, settings, &log) => results,
-            };
-            let results = results.map_err(|error| format!("{name}, {kind}: {error}"))?;
-            log(&results.summary());
-            by_server.insert(*kind, results);
-        }
-        let description = match scenario {
-            Scenario::Load => format!("{}\n\n{}", steady::describe(settings), operations::describe(settings)),
-            Scenario::Delete => stalls::describe(settings, "are deleted by one DeleteRange"),
-            Scenario::Expiry => stalls::describe(settings, "expire together, on leases of 1000 events each"),
+                error = low_disk => Err(error.into()),
+                figures = run(context, settings, workload, kind, &log) => figures,
+            }
         };
-        lines.extend(report::subsection(name, description, &by_server));
+        Scenario { is_repeated: false, ..Scenario::new(name, description, measure) }
+    };
+    let store_ratio = if settings.has_random_values { 1.05 } else { 0.5 };
+    let load = format!("{} {}", steady::describe(settings), operations::describe(settings));
+    let mut scenarios = vec![
+        scenario("kubernetes load", Workload::Load, load)
+            .at_most_of_etcd("node lease write p99, ms", 0.3)
+            .at_most_of_etcd("pod write p99, ms", 0.3)
+            .at_most_of_etcd("commit-to-watcher p99, ms", 0.3)
+            .at_most_of_etcd("store after the preload, MB", store_ratio)
+            .at_most_of_etcd("store after the load, MB", store_ratio)
+            .at_most_of_etcd("CPU per pod update with compaction, µs", 0.3)
+            .goal("count of all pods p50, ms", Goal::AtMost(1.0))
+            .at_most_of_etcd("warm start after a crash, s", 0.1)
+            .at_most_of_etcd("cold start after a crash, s", 0.1),
+        scenario("kubernetes delete", Workload::Delete, stalls::describe(settings, "are deleted by one DeleteRange")),
+    ];
+    // On a busy machine the smoke test's short leases could expire during the preload.
+    if settings.size == Size::Full || !context.options.rows.is_empty() {
+        let details = stalls::describe(settings, "expire together, on leases of 1000 events each");
+        scenarios.push(scenario("kubernetes expiry", Workload::Expiry, details));
     }
-    Ok(report::section(settings, lines))
+    scenarios
 }
 
-async fn run_on(
-    scenario: Scenario,
-    kind: Kind,
-    program: &Path,
-    parent: &Path,
+async fn run(
+    context: &Context<'_>,
     settings: &Settings,
+    workload: Workload,
+    kind: Kind,
     log: &dyn Fn(&str),
-) -> Result<Results, ScenarioError> {
-    host::flush(settings.size);
-    let mut cluster = Cluster::start_tls(kind, program, parent, settings.members, &settings.server_flags()).await?;
-    let results = match scenario {
-        Scenario::Load => steady::run(&mut cluster, settings, log).await,
-        Scenario::Delete => stalls::delete(&cluster, settings).await,
-        Scenario::Expiry => stalls::expiry(&cluster, settings).await,
+) -> Measured {
+    let flags = settings.server_flags().into();
+    let spec = ClusterSpec { members: settings.members, has_tls: true, flags, ..context.spec(kind) };
+    let mut cluster = context.start(spec).await?;
+    let figures = match workload {
+        Workload::Load => steady::run(&mut cluster, settings, log).await,
+        Workload::Delete => stalls::delete(&cluster, settings).await,
+        Workload::Expiry => stalls::expiry(&cluster, settings).await,
     };
     // A member's exit explains a failure better than the broken connection does.
     cluster.check_alive()?;
-    results
+    figures
 }
 
 /// Writes sample pods into `directory`, for inspection or for measuring a compressor.

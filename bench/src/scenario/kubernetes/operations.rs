@@ -9,16 +9,14 @@ use super::arrivals::closed_loop;
 use super::cache::Cache;
 use super::host;
 use super::objects::Resource;
-use super::report::{Results, quantile_ms};
 use super::settings::Settings;
 use super::writes::Writer;
-use crate::host::process::Meter;
+use crate::cluster::Cluster;
 use crate::load::client::Caller;
 use crate::load::{Latency, LoadError};
-use crate::scenario::consensus::Cluster;
-use crate::scenario::empty_store::micros;
-use crate::scenario::runner::ScenarioError;
-use crate::scenario::{at_most, at_most_of_etcd, metric};
+use crate::report::results::{Figure, figure};
+use crate::scenario::ScenarioError;
+use crate::scenario::measure::{micros, millis};
 
 const CLIENTS: usize = 64;
 const COUNTS: usize = 21;
@@ -35,8 +33,8 @@ pub(super) fn describe(settings: &Settings) -> String {
     format!(
         "After the load, each operation is measured alone. CPU per update covers {} guarded pod updates from {CLIENTS} \
          closed-loop clients, with three watchers. The leader serves {COUNTS} counts and two lists. A follower, or the \
-         only member, is killed with SIGKILL right after {} more updates, and its start is timed until it acknowledges a \
-         put. Before the cold start, its data directory is evicted from the page cache.",
+         only member, is killed with SIGKILL right after {} more updates, and its start is timed until it acknowledges \
+         a put. Before the cold start, its data directory is evicted from the page cache.",
         updates(settings),
         updates_before_crash(settings),
     )
@@ -53,35 +51,39 @@ pub(super) async fn update_cpu(
     settings: &Settings,
     pods: &Arc<Writer>,
     caches: &[Arc<Cache>],
-    results: &mut Results,
+    figures: &mut Vec<Figure>,
 ) -> Result<(), ScenarioError> {
     let client = &pods.clients[0];
     let count = updates(settings);
     // Removes the load's history, so that the measured compaction is not charged for it.
     client.compact(client.revision().await?, true).await?;
-    let meter = Meter::start(cluster.clocks()?)?;
+    let meter = cluster.meter()?;
     let revision = update(pods, count).await?;
     for cache in caches {
         cache.wait_for(revision).await?;
     }
-    results.add(metric("CPU per pod update, µs", 0), micros(meter.read()?.server, count));
+    figures.push(figure("CPU per pod update, µs", 0, micros(meter.read()?.server, count)));
     client.compact(revision, true).await?;
-    results.add(at_most_of_etcd(0.3, "CPU per pod update with compaction, µs", 0), micros(meter.read()?.server, count));
+    figures.push(figure("CPU per pod update with compaction, µs", 0, micros(meter.read()?.server, count)));
     Ok(())
 }
 
-pub(super) async fn reads(cluster: &Cluster, settings: &Settings, results: &mut Results) -> Result<(), ScenarioError> {
+pub(super) async fn reads(
+    cluster: &Cluster,
+    settings: &Settings,
+    figures: &mut Vec<Figure>,
+) -> Result<(), ScenarioError> {
     let leader = cluster.configs()[cluster.leader().await?].client;
     let client = Client::new(Caller::connect_as(leader, cluster.access()).await.map_err(LoadError::from)?);
-    results.add(metric("list in pages of 500, s", 2), client.list(ListMode::Paged, settings.pods).await?);
-    results.add(metric("streamed list, s", 2), client.list(ListMode::Streamed, settings.pods).await?);
+    figures.push(figure("list in pages of 500, s", 2, client.list(ListMode::Paged, settings.pods).await?));
+    figures.push(figure("streamed list, s", 2, client.list(ListMode::Streamed, settings.pods).await?));
     let mut latency = Latency::default();
     for _ in 0..COUNTS {
         let started = Instant::now();
         expect_count("counted pods", client.count(Resource::Pods).await?, settings.pods)?;
         latency.record(started.elapsed());
     }
-    results.add(at_most(1.0, "count of all pods p50, ms", 2), quantile_ms(&latency, 0.5));
+    figures.push(figure("count of all pods p50, ms", 2, millis(&latency, 0.5)));
     Ok(())
 }
 
@@ -89,7 +91,7 @@ pub(super) async fn restarts(
     cluster: &mut Cluster,
     settings: &Settings,
     pods: &Writer,
-    results: &mut Results,
+    figures: &mut Vec<Figure>,
 ) -> Result<(), ScenarioError> {
     for (name, is_cold) in [("warm start after a crash, s", false), ("cold start after a crash, s", true)] {
         let member = (cluster.leader().await? + 1) % settings.members;
@@ -101,7 +103,7 @@ pub(super) async fn restarts(
         let started = Instant::now();
         cluster.start_member(member)?;
         cluster.wait_until_serving(member).await?;
-        results.add(at_most_of_etcd(0.1, name, 2), started.elapsed().as_secs_f64());
+        figures.push(figure(name, 2, started.elapsed().as_secs_f64()));
         let caller = Caller::connect_as(cluster.configs()[member].client, cluster.access()).await;
         let count = Client::new(caller.map_err(LoadError::from)?).count(Resource::Pods).await?;
         expect_count("pods after a restart", count, settings.pods)?;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum, value_parser};
 
-use crate::scenario::rows::Size;
+use crate::options::Size;
 
 /// Keeps pod names unique: their suffix has about 14 million values.
 const OBJECTS_MAX: u64 = 14_000_000;

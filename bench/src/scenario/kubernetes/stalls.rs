@@ -14,16 +14,16 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::api::{Client, REQUEST_TIMEOUT, expect_count, timed_out};
 use super::arrivals::{closed_loop, open_loop};
-use super::host;
 use super::objects::{Objects, Resource};
-use super::report::{Results, quantile_ms};
 use super::settings::Settings;
 use super::writes::{Writer, grant_leases};
+use crate::cluster::Cluster;
 use crate::load::LoadError;
-use crate::scenario::consensus::Cluster;
-use crate::scenario::metric;
-use crate::scenario::rows::Size;
-use crate::scenario::runner::ScenarioError;
+use crate::options::Size;
+use crate::report::results::{Figure, figure};
+use crate::scenario::Measured;
+use crate::scenario::context::sync_disks;
+use crate::scenario::measure::millis;
 
 const DELETE_RANGE: &str = "/etcdserverpb.KV/DeleteRange";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
@@ -46,18 +46,18 @@ pub(super) fn describe(settings: &Settings, removal: &str) -> String {
     )
 }
 
-pub(super) async fn delete(cluster: &Cluster, settings: &Settings) -> Result<Results, ScenarioError> {
+pub(super) async fn delete(cluster: &Cluster, settings: &Settings) -> Measured {
     let client = Client::connect(cluster, 0).await?;
     let objects = objects(settings);
     let nodes = preload(cluster, settings, &objects, Vec::new()).await?;
-    host::flush(settings.size);
+    sync_disks(settings.size);
     let (key, range_end) = Resource::Events.range();
     let request = DeleteRangeRequest { key, range_end, ..DeleteRangeRequest::default() };
     let removal = async { client.call::<DeleteRangeResponse>(DELETE_RANGE, &request).await.map(drop) };
     Ok(measure(settings, &nodes, removal).await?)
 }
 
-pub(super) async fn expiry(cluster: &Cluster, settings: &Settings) -> Result<Results, ScenarioError> {
+pub(super) async fn expiry(cluster: &Cluster, settings: &Settings) -> Measured {
     let client = Client::connect(cluster, 0).await?;
     let objects = objects(settings);
     let ttl = Duration::from_secs(if settings.size == Size::Full { 30 } else { 4 });
@@ -122,7 +122,7 @@ async fn measure(
     settings: &Settings,
     nodes: &Arc<Writer>,
     removal: impl Future<Output = Result<(), LoadError>>,
-) -> Result<Results, LoadError> {
+) -> Result<Vec<Figure>, LoadError> {
     let rate = settings.schedule.lease_rate;
     let margin = margin(settings);
     let done = Notify::new();
@@ -138,12 +138,11 @@ async fn measure(
     };
     let (during, elapsed) = tokio::try_join!(open_loop(rate, Duration::MAX, done.notified(), write), timed_removal)?;
     expect_count("remaining events", nodes.clients[0].count(Resource::Events).await?, 0)?;
-    let figures = vec![
-        (metric("longest node lease write, ms", 1), quantile_ms(&during.total, 1.0)),
-        (metric("longest node lease write in the baseline, ms", 1), quantile_ms(&baseline.total, 1.0)),
-        (metric("node lease write p99, ms", 1), quantile_ms(&during.total, 0.99)),
-        (metric("node lease writes per second", 0), during.per_second),
-        (metric("removal of all events, s", 2), elapsed.as_secs_f64()),
-    ];
-    Ok(Results { figures, intervals: Vec::new() })
+    Ok(vec![
+        figure("longest node lease write, ms", 1, millis(&during.total, 1.0)),
+        figure("longest node lease write in the baseline, ms", 1, millis(&baseline.total, 1.0)),
+        figure("node lease write p99, ms", 1, millis(&during.total, 0.99)),
+        figure("node lease writes per second", 0, during.per_second),
+        figure("removal of all events, s", 2, elapsed.as_secs_f64()),
+    ])
 }

@@ -12,17 +12,17 @@ use super::cache::{Cache, WatchTasks};
 use super::host::{self, MEGA};
 use super::objects::{Objects, Resource};
 use super::operations;
-use super::report::{Interval, Results, quantile_ms};
 use super::settings::{Schedule, Settings};
 use super::writes::{Writer, grant_leases};
-use crate::host::process::Meter;
+use crate::cluster::Cluster;
 use crate::load::background::BackgroundWork;
 use crate::load::background_load::download_snapshot;
 use crate::load::client::Caller;
 use crate::load::{Latency, LoadError};
-use crate::scenario::consensus::Cluster;
-use crate::scenario::runner::ScenarioError;
-use crate::scenario::{GENERATOR, at_most_of_etcd, metric};
+use crate::report::results::{figure, summary};
+use crate::scenario::context::sync_disks;
+use crate::scenario::measure::{generator, millis};
+use crate::scenario::{Measured, ScenarioError};
 
 /// Longer than any run. Expiry has its own scenario.
 const EVENT_TTL: Duration = Duration::from_secs(7 * 86_400);
@@ -38,20 +38,17 @@ pub(super) fn describe(settings: &Settings) -> String {
          {lease_rate} node lease updates, {pod_rate} pod updates, {event_rate} events and {get_rate} consistent GETs \
          per second, with at most {IN_FLIGHT_MAX} of each in flight. Each apiserver watches every resource with \
          `prev_kv` and counts it once per interval. Each of {compactions} compactions keeps one interval of \
-         history.{}{}\n\n\
+         history.{}{} \
          A client cannot observe the commit, so commit-to-watcher latency counts from sending the write. Memory and \
-         store size are the largest member's. CPU is the sum of all members. Bytes written are the whole block device's.",
+         store size are the largest member's. CPU is the sum of all members. Bytes written are the whole block \
+         device's.",
         duration.as_secs(),
         if schedule.has_relists { relists } else { "" },
         if schedule.has_backup { " A backup starts with the second compaction." } else { "" },
     )
 }
 
-pub(super) async fn run(
-    cluster: &mut Cluster,
-    settings: &Settings,
-    log: &dyn Fn(&str),
-) -> Result<Results, ScenarioError> {
+pub(super) async fn run(cluster: &mut Cluster, settings: &Settings, log: &dyn Fn(&str)) -> Measured {
     let objects = Arc::new(Objects::new(settings.pods, settings.pod_bytes, settings.has_random_values));
     let nodes = Writer::connect(cluster, &objects, Resource::NodeLeases, settings.nodes, Vec::new()).await?;
     let pods = Writer::connect(cluster, &objects, Resource::Pods, settings.pods, Vec::new()).await?;
@@ -60,7 +57,7 @@ pub(super) async fn run(
     let events = Writer::connect(cluster, &objects, Resource::Events, 0, leases).await?;
     nodes.preload().await?;
     let preloaded = preload(cluster, settings, &pods).await?;
-    log(&preloaded.summary());
+    log(&summary(&preloaded));
 
     let writers = [nodes, Arc::clone(&pods), events];
     let mut caches = Vec::new();
@@ -70,45 +67,40 @@ pub(super) async fn run(
     }
     let load = Load { cluster, settings, writers, caches, log };
     let measure = async {
-        let mut results = load.measure().await?;
-        log(&results.summary());
-        results.figures.extend(preloaded.figures);
-        operations::update_cpu(cluster, settings, &pods, &load.caches[Resource::Pods as usize], &mut results).await?;
-        Ok::<_, ScenarioError>(results)
+        let mut figures = load.measure().await?;
+        log(&summary(&figures));
+        figures.extend(preloaded);
+        operations::update_cpu(cluster, settings, &pods, &load.caches[Resource::Pods as usize], &mut figures).await?;
+        Ok::<_, ScenarioError>(figures)
     };
-    let mut results = tokio::select! {
-        results = measure => results?,
+    let mut figures = tokio::select! {
+        figures = measure => figures?,
         Some(joined) = tasks.join_next() => {
             return Err(joined.map_err(LoadError::from)?.err().unwrap_or(LoadError::NoResponses).into());
         }
     };
     tasks.shutdown().await;
-    operations::reads(cluster, settings, &mut results).await?;
-    operations::restarts(cluster, settings, &pods, &mut results).await?;
-    Ok(results)
+    operations::reads(cluster, settings, &mut figures).await?;
+    operations::restarts(cluster, settings, &pods, &mut figures).await?;
+    Ok(figures)
 }
 
-async fn preload(cluster: &Cluster, settings: &Settings, pods: &Arc<Writer>) -> Result<Results, ScenarioError> {
+async fn preload(cluster: &Cluster, settings: &Settings, pods: &Arc<Writer>) -> Measured {
     let started = Instant::now();
     let written = host::written_megabytes(cluster)?;
-    let mut results = Results::default();
+    let mut figures = Vec::new();
     let (bytes, memory) = host::with_peak_memory(cluster, pods.preload()).await;
-    results.add(metric("preload, MB of pods", 0), bytes? as f64 / MEGA);
-    results.add(metric("preload, s", 1), started.elapsed().as_secs_f64());
+    figures.push(figure("preload, MB of pods", 0, bytes? as f64 / MEGA));
+    figures.push(figure("preload, s", 1, started.elapsed().as_secs_f64()));
     for client in &pods.clients {
         expect_count("preloaded pods", client.count(Resource::Pods).await?, settings.pods)?;
     }
     tokio::time::sleep(COMMIT_DELAY).await;
-    host::flush(settings.size);
-    results.add(metric("preload, peak anonymous memory, MB", 0), memory);
-    results.add(metric("preload, MB written", 0), host::written_megabytes(cluster)? - written);
-    results
-        .add(at_most_of_etcd(store_goal(settings), "store after the preload, MB", 0), host::store_megabytes(cluster)?);
-    Ok(results)
-}
-
-fn store_goal(settings: &Settings) -> f64 {
-    if settings.has_random_values { 1.05 } else { 0.5 }
+    sync_disks(settings.size);
+    figures.push(figure("preload, peak anonymous memory, MB", 0, memory));
+    figures.push(figure("preload, MB written", 0, host::written_megabytes(cluster)? - written));
+    figures.push(figure("store after the preload, MB", 0, host::store_megabytes(cluster)?));
+    Ok(figures)
 }
 
 struct Load<'a> {
@@ -122,22 +114,21 @@ struct Load<'a> {
 }
 
 impl Load<'_> {
-    async fn measure(&self) -> Result<Results, ScenarioError> {
+    async fn measure(&self) -> Measured {
         let cluster = self.cluster;
         let client = &self.writers[0].clients[0];
         let first_revision = client.revision().await?;
         let written = host::written_megabytes(cluster)?;
-        let meter = Meter::start(cluster.clocks()?)?;
+        let meter = cluster.meter()?;
         let started = Instant::now();
         let retries = self.retries();
-        let traffic = async { Ok((self.traffic(started).await?, meter.read()?, started.elapsed())) };
+        let traffic = async { Ok((self.traffic(started).await?, meter.read()?)) };
         let all = async {
             let (compactions, counts) = (self.compactions(started), self.counts(started));
             tokio::try_join!(traffic, self.sizes(started), compactions, counts, self.bulk_reads(started))
         };
         let (outcome, memory) = host::with_peak_memory(cluster, all).await;
-        let (([leases, pods, events, gets], cost, elapsed), sizes, compactions, (), [paged, streamed, backup]) =
-            outcome?;
+        let (([leases, pods, events, gets], cost), sizes, compactions, (), [paged, streamed, backup]) = outcome?;
 
         let last_revision = client.revision().await?;
         let mut watched = Latency::default();
@@ -146,39 +137,41 @@ impl Load<'_> {
             cache.merge_latency_into(&mut watched);
         }
         expect_count("watch events", watched.requests(), (last_revision - first_revision) as u64 * APISERVERS as u64)?;
-        host::flush(self.settings.size);
+        sync_disks(self.settings.size);
 
-        let figures = vec![
-            (at_most_of_etcd(0.3, "node lease write p99, ms", 1), quantile_ms(&leases.total, 0.99)),
-            (at_most_of_etcd(0.3, "pod write p99, ms", 1), quantile_ms(&pods.total, 0.99)),
-            (at_most_of_etcd(0.3, "commit-to-watcher p99, ms", 1), quantile_ms(&watched, 0.99)),
-            (metric("pod write p50, ms", 1), quantile_ms(&pods.total, 0.5)),
-            (metric("consistent GET p50, ms", 1), quantile_ms(&gets.total, 0.5)),
-            (metric("consistent GET p99, ms", 1), quantile_ms(&gets.total, 0.99)),
-            (metric("node lease writes per second", 0), leases.per_second),
-            (metric("pod writes per second", 0), pods.per_second),
-            (metric("event writes per second", 0), events.per_second),
-            (metric("consistent GETs per second", 0), gets.per_second),
-            (metric("compactions during the load", 0), f64::from(compactions)),
-            (metric("retries after an error status", 0), (self.retries() - retries) as f64),
-            (metric("slower paged relist, s", 2), paged),
-            (metric("streamed relist, s", 2), streamed),
-            (metric("backup, s", 2), backup),
-            (metric("peak anonymous memory, MB", 0), memory),
-            (
-                at_most_of_etcd(store_goal(self.settings), "store after the load, MB", 0),
-                host::store_megabytes(cluster)?,
-            ),
-            (metric("MB written", 0), host::written_megabytes(cluster)? - written),
-            (metric("servers, cores busy", 2), cost.server.div_duration_f64(elapsed)),
-            (GENERATOR, cost.generator),
+        let mut figures = vec![
+            figure("node lease write p99, ms", 1, millis(&leases.total, 0.99)),
+            figure("pod write p99, ms", 1, millis(&pods.total, 0.99)),
+            figure("commit-to-watcher p99, ms", 1, millis(&watched, 0.99)),
+            figure("pod write p50, ms", 1, millis(&pods.total, 0.5)),
+            figure("consistent GET p50, ms", 1, millis(&gets.total, 0.5)),
+            figure("consistent GET p99, ms", 1, millis(&gets.total, 0.99)),
+            figure("node lease writes per second", 0, leases.per_second),
+            figure("pod writes per second", 0, pods.per_second),
+            figure("event writes per second", 0, events.per_second),
+            figure("consistent GETs per second", 0, gets.per_second),
+            figure("compactions during the load", 0, f64::from(compactions)),
+            figure("retries after an error status", 0, (self.retries() - retries) as f64),
+            figure("slower paged relist, s", 2, paged),
+            figure("streamed relist, s", 2, streamed),
+            figure("backup, s", 2, backup),
+            figure("peak anonymous memory, MB", 0, memory),
+            figure("store after the load, MB", 0, host::store_megabytes(cluster)?),
+            figure("MB written", 0, host::written_megabytes(cluster)? - written),
+            figure("servers, cores busy", 2, cost.server_cores()),
+            generator(cost),
         ];
-        let intervals = sizes.into_iter().enumerate().map(|(index, (store_mb, memory_mb))| {
-            let [lease_p99_ms, pod_p99_ms] = [&leases, &pods]
-                .map(|arrivals| arrivals.intervals.get(index).map_or(f64::NAN, |latency| quantile_ms(latency, 0.99)));
-            Interval { store_mb, memory_mb, lease_p99_ms, pod_p99_ms }
-        });
-        Ok(Results { figures, intervals: intervals.collect() })
+        for (index, (store_mb, memory_mb)) in sizes.into_iter().enumerate() {
+            let p99 =
+                |arrivals: &Arrivals| arrivals.intervals.get(index).map_or(f64::NAN, |latency| millis(latency, 0.99));
+            figures.extend([
+                figure(format!("interval {index}: store, MB"), 0, store_mb),
+                figure(format!("interval {index}: peak anonymous memory, MB"), 0, memory_mb),
+                figure(format!("interval {index}: node lease write p99, ms"), 1, p99(&leases)),
+                figure(format!("interval {index}: pod write p99, ms"), 1, p99(&pods)),
+            ]);
+        }
+        Ok(figures)
     }
 
     fn retries(&self) -> u64 {

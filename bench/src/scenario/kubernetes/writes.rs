@@ -13,10 +13,10 @@ use detcd_proto::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, Tx
 use super::api::{APISERVERS, Client, revision_of};
 use super::arrivals::{IN_FLIGHT_MAX, closed_loop};
 use super::objects::{Objects, Resource};
+use crate::cluster::Cluster;
 use crate::load::LoadError;
 use crate::load::background_load::TXN;
 use crate::load::timestamp::{self, TIMESTAMP_BYTES};
-use crate::scenario::consensus::Cluster;
 
 /// The default of kube-apiserver's lease manager.
 pub(super) const OBJECTS_PER_LEASE: u64 = 1000;
