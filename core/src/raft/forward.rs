@@ -120,6 +120,10 @@ impl Raft {
     /// that checks this before it proposes can use this method to find out whether its check still holds.
     #[must_use]
     pub fn is_configuration_current(&self, applied: Index) -> bool {
+        // A host that calls this method would otherwise hide the injected bug.
+        if mutated!(self.config, TwoChangesInFlight) {
+            return self.is_leader();
+        }
         matches!(&self.role, Role::Leader(leader) if leader.pending_change <= applied) && !self.has_pending_change()
     }
 
