@@ -3,7 +3,10 @@
 //! The backup has the newest row of each key and no history, because a history with holes cannot be served. A key whose
 //! newest value is corrupt is left out, so that no client mistakes an older value for the current one.
 
+mod replay;
+
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
@@ -15,6 +18,7 @@ use detcd_io::store::lmdb::pages::PageFile;
 use detcd_proto::authpb;
 use prost::Message as _;
 
+use self::replay::Replayed;
 use super::inspection::{Checked, Inspection};
 use crate::failure::Outcome;
 use crate::new_file::NewFile;
@@ -33,7 +37,8 @@ struct LiveKeys {
     revision: i64,
 }
 
-pub(super) fn run(store: &Path, inspection: &Inspection, output: &Path) -> Outcome {
+/// `wal_dir` is the WAL that continues the store, if the store came from a data directory.
+pub(super) fn run(store: &Path, wal_dir: Option<&Path>, inspection: &Inspection, output: &Path) -> Outcome {
     let live = LiveKeys::read(&mut PageFile::open(store)?)?;
     let mut backup = Backup::create(output)?;
     let mut pages = PageFile::open(store)?;
@@ -52,10 +57,42 @@ pub(super) fn run(store: &Path, inspection: &Inspection, output: &Path) -> Outco
     if inspection.has_unknown_losses {
         eprint_line("Warning: keys that the lost rows changed are missing, outdated or no longer deleted");
     }
-    let saved = live.rows.len() - lost.len();
-    let revision = live.revision;
+    let replayed = wal_dir.and_then(|wal_dir| replay_wal(&mut pages, wal_dir, inspection, output));
+    let saved = replayed.as_ref().map_or(live.rows.len() - lost.len(), |replayed| replayed.keys);
+    let revision = replayed.map_or(live.revision, |replayed| replayed.revision);
     eprint_line(format!("salvaged {saved} keys at revision {revision} to {}", output.display()));
     Ok(())
+}
+
+/// A failure is only a warning, because the backup is useful without the newest writes.
+fn replay_wal(pages: &mut PageFile, wal_dir: &Path, inspection: &Inspection, output: &Path) -> Option<Replayed> {
+    let warn = |cause: &dyn Display| {
+        eprint_line(format!("Warning: the backup lacks any writes that are only in the WAL: {cause}"));
+    };
+    if inspection.applied.is_none() {
+        warn(&"the store has lost its position in the WAL");
+        return None;
+    }
+    // The backup has no alarms, so a replay would accept the writes that an alarm has rejected.
+    if may_have_alarm(pages) {
+        warn(&"an alarm may have rejected them");
+        return None;
+    }
+    let replayed = replay::onto_backup(output, wal_dir).inspect_err(|error| warn(error)).ok()??;
+    eprint_line(format!("replayed {} entries from {}", replayed.entries, wal_dir.display()));
+    if !inspection.corrupt_tables.is_empty() {
+        eprint_line("Warning: a replayed write that depends on a lost key, lease or user may have had another outcome");
+    }
+    Some(replayed)
+}
+
+fn may_have_alarm(pages: &mut PageFile) -> bool {
+    let mut has_row = false;
+    let result = pages.walk(Bucket::Alarm, &mut |_| {
+        has_row = true;
+        Ok(())
+    });
+    has_row || result.is_err()
 }
 
 impl LiveKeys {

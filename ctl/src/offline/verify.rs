@@ -67,7 +67,10 @@ impl Verify {
             (Some(_), Some(_)) if inspection.rows == 0 => {
                 Err(Exit::ERROR.with_message("nothing can be salvaged").hint(RESTORE_HINT))
             }
-            (Some(output), Some(store)) => salvage::run(&store.file, &inspection, output),
+            (Some(output), Some(store)) => {
+                let wal_dir = member_paths(self.file.clone(), self.wal_dir.clone()).wal_dir;
+                salvage::run(&store.file, wal_dir.is_dir().then_some(&wal_dir), &inspection, output)
+            }
             _ if inspection.problem_count == 0 => Ok(()),
             (_, None) => Err(Exit::ERROR.with_message(format!("{} is corrupt", self.file.display()))),
             (_, Some(_)) => Err(Exit::ERROR.with_message(format!("{} is corrupt", self.file.display())).hint(

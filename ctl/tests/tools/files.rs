@@ -100,6 +100,29 @@ fn verify_lists_corruption_and_salvage_saves_the_rest() {
 }
 
 #[test]
+fn salvage_replays_the_writes_that_are_only_in_the_wal() {
+    let mut member = Member::new();
+    member.run("detcdctl put account balance=1000; detcdctl put changed old; detcdctl put gone 1");
+    member.stop();
+    member.start("--data-dir d --backend-batch-interval 1h");
+    member.run("detcdctl put changed new; detcdctl del gone; detcdctl put added last");
+    member.kill();
+    replace_in_store(&member, "balance=1000", "balance=9000");
+    member.run("cp -a d no-wal; rm no-wal/member/wal/*.wal");
+
+    let messages = member.run("detcdutl verify d --salvage rest.db 2>&1");
+    for part in ["lost key: account\n", "may have had another outcome", "salvaged 2 keys at revision 7 "] {
+        assert!(messages.contains(part), "{messages}");
+    }
+    member.run("detcdutl verify rest.db; detcdutl snapshot restore rest.db --data-dir r");
+    member.start("--data-dir r");
+    assert_eq!(member.run("detcdctl get '' --prefix"), "added\nlast\nchanged\nnew\n");
+
+    let messages = member.run("detcdutl verify no-wal --salvage old.db 2>&1");
+    assert!(messages.contains("only in the WAL") && messages.contains("2 keys at revision 4 "), "{messages}");
+}
+
+#[test]
 fn survivor_with_a_corrupt_value_ranks_below_an_intact_one() {
     let mut member = Member::new();
     member.run("detcdctl put account balance=1000");

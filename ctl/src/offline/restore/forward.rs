@@ -86,7 +86,7 @@ impl WalReplay {
 }
 
 /// Applies entries until the store reaches `index` or `revision`, or the WAL ends.
-pub(super) fn replay_until(
+pub(in crate::offline) fn replay_until(
     store: &Store<Lmdb>,
     wal: &mut Continuation,
     index: Index,
