@@ -18,11 +18,20 @@ pub enum Policy {
     FastFailover,
     /// Slows defragmentation and snapshots down under load.
     MaintenancePacing,
+    /// Holds heavy writers back while the member is too busy to serve its watchers. It uses the queue of
+    /// [`Self::LoadShedding`], and does nothing without that.
+    WatchPriority,
 }
 
 impl Policy {
-    pub const ALL: [Self; 5] =
-        [Self::LoadShedding, Self::ClientDiversion, Self::LeaderHandover, Self::FastFailover, Self::MaintenancePacing];
+    pub const ALL: [Self; 6] = [
+        Self::LoadShedding,
+        Self::ClientDiversion,
+        Self::LeaderHandover,
+        Self::FastFailover,
+        Self::MaintenancePacing,
+        Self::WatchPriority,
+    ];
 
     /// The name in the setting, the log and the metric.
     #[must_use]
@@ -33,6 +42,7 @@ impl Policy {
             Self::LeaderHandover => "leader-handover",
             Self::FastFailover => "fast-failover",
             Self::MaintenancePacing => "maintenance-pacing",
+            Self::WatchPriority => "watch-priority",
         }
     }
 

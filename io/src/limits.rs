@@ -80,6 +80,8 @@ pub const WATCH_STREAM_MESSAGES_MAX: usize = 1024;
 pub const WATCH_CHUNK_ROWS: usize = 1_000;
 /// Bytes per catch-up chunk for unsynced watchers. A revision is never split.
 pub const WATCH_CHUNK_BYTES: usize = 16 << 20;
+/// Catch-up steps from memory, and as many from the store, between two polls of watch requests.
+pub const WATCH_CATCH_UPS_PER_STEP: usize = 8;
 /// Bytes that one catch-up step reads. Also the chunk size while the memory budget is too tight for a full chunk.
 pub const WATCH_STEP_BYTES: usize = 1 << 20;
 /// Concurrent Lock calls, and separately Campaign calls. Most of them are waiting. Further calls get `too many

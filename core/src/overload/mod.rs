@@ -18,7 +18,7 @@
 //! requests now wait for only a quarter. The shedding ends after a second without a rejection.
 //!
 //! The last two places serve connections in equal shares (`fair_queue`). [`pacing`] slows background work down instead.
-//! Times are monotonic.
+//! [`watch_hold`] keeps writes waiting for the sake of watchers. Times are monotonic.
 
 use core::net::SocketAddr;
 use core::time::Duration;
@@ -36,6 +36,7 @@ mod starvation;
 #[cfg(test)]
 mod tests;
 mod throughput;
+pub mod watch_hold;
 mod window;
 pub mod writes;
 

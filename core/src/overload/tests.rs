@@ -1,5 +1,6 @@
 //! Tests single decisions of the queues. Times are milliseconds.
 
+mod holds;
 mod models;
 
 use alloc::vec::Vec;
@@ -79,7 +80,13 @@ fn writes_pass_during_a_late_round_that_is_too_light_to_last_long() {
 #[test]
 fn low_memory_rejects_only_the_heavy_client() {
     let mut queue = WriteQueue::default();
-    let write = |client, number| Write { id: id(client, number), bytes: 100, arrived: ms(0), timeout: ms(2_000) };
+    let write = |client, number| Write {
+        id: id(client, number),
+        bytes: 100,
+        arrived: ms(0),
+        timeout: ms(2_000),
+        is_lease: false,
+    };
     (0..200).for_each(|number| queue.wait(write(u16::from(number < 20), number), ()));
     let cases = [(0, Memory::Enough), (0, Memory::Low), (1, Memory::Low)];
     let verdicts = cases.map(|(client, memory)| queue.admit(write(client, 200), memory));
@@ -89,7 +96,8 @@ fn low_memory_rejects_only_the_heavy_client() {
 #[test]
 fn light_clients_pass_a_long_queue_at_a_limited_rate() {
     let mut queue = WriteQueue::default();
-    let write = |client, now| Write { id: id(client, now), bytes: 976, arrived: ms(now), timeout: ms(2_000) };
+    let write =
+        |client, now| Write { id: id(client, now), bytes: 976, arrived: ms(now), timeout: ms(2_000), is_lease: false };
     (0..20).for_each(|now| queue.wait(write(0, now), ()));
     let passed = |client| (20..1_020).filter(|now| queue.admit(write(client, *now), Memory::Enough).is_some()).count();
     assert_eq!([0, LIGHT].map(passed), [0, 74]);
@@ -107,7 +115,7 @@ fn oldest_write_gets_every_second_turn_once_it_has_waited_long() {
 }
 
 fn write(client: u16, now: u64, timeout: u64) -> Write {
-    Write { id: id(client, now), bytes: 100, arrived: ms(now), timeout: ms(timeout) }
+    Write { id: id(client, now), bytes: 100, arrived: ms(now), timeout: ms(timeout), is_lease: false }
 }
 
 /// Its window is full of one proposal, which is large enough to explain a delay.

@@ -10,6 +10,8 @@
 //! 4. It waits in the `fair_queue`. At the head, it is proposed, unless too little of its timeout is left. If it
 //!    belongs to a `burst` that has ended, or has waited for a stall that has ended, it does not wait for the window.
 //!
+//! During a [hold for watchers](super::watch_hold), a held write skips the first two ways, and the queue stands still.
+//!
 //! Every second turn goes to the oldest write instead, if that has waited long and its connection is not flooding.
 //!
 //! A connection is *heavy* once over `LIGHT_REQUESTS_MAX` of its writes wait.
@@ -29,6 +31,7 @@ use super::burst::Burst;
 use super::connections::Connections;
 use super::fair_queue::{FairQueue, Flow};
 pub use super::pipeline::Slot;
+use super::watch_hold::WatchHold;
 use super::window::{State, Window};
 use super::{LIGHT_REQUESTS_MAX, RequestId, SHORT_WAIT_MAX, TIMEOUT_MAX, shows_overload, wait_max};
 
@@ -55,6 +58,8 @@ pub struct Write {
     pub arrived: Duration,
     /// The time that it had left then, up to [`TIMEOUT_MAX`].
     pub timeout: Duration,
+    /// A grant or a revocation is never held for watchers.
+    pub is_lease: bool,
 }
 
 /// The cost of all members' entries that were uncommitted when the commit index last advanced, or when the first of
@@ -128,6 +133,10 @@ pub struct WriteQueue<T> {
     newest: Option<RequestId>,
     connections: Connections,
     burst: Burst,
+    hold: WatchHold,
+    /// Whether the queue was empty when the current hold began, so that its writes wait only for that.
+    waits_only_for_hold: bool,
+    held_writes: u64,
     /// Whether the last write that left the queue was served in its connection's turn.
     was_fair_turn: bool,
     /// When a write last joined the queue.
@@ -148,6 +157,9 @@ impl<T> Default for WriteQueue<T> {
             newest: None,
             connections: Connections::default(),
             burst: Burst::default(),
+            hold: WatchHold::default(),
+            waits_only_for_hold: false,
+            held_writes: 0,
             was_fair_turn: false,
             joined_at: Duration::ZERO,
             bypass_full_at: Duration::ZERO,
@@ -181,13 +193,10 @@ impl<T> WriteQueue<T> {
         if memory == Memory::Low {
             self.burst = Burst::None;
         }
-        if self.waiting() == 0 && self.may_propose_at_once(write) {
-            return Some(self.propose(now, write));
-        }
-        self.window.on_blocked(now);
-        if self.bypasses(write) {
-            self.newest = Some(write.id);
-            return Some(Verdict::Propose(self.window.send_outside(now)));
+        if !write.is_lease && self.hold.holds(now, write.id.connection, OVERHEAD + write.bytes, write.timeout) {
+            self.held_writes += 1;
+        } else if let Some(verdict) = self.pass(write) {
+            return Some(verdict);
         }
         let flow = self.queue.flow(write.id.connection)?;
         // Light clients would otherwise wait for memory, before they reach this queue.
@@ -196,6 +205,47 @@ impl<T> WriteQueue<T> {
             return Some(Verdict::Reject);
         }
         None
+    }
+
+    /// Proposes a write without queueing it, if it may be.
+    fn pass(&mut self, write: Write) -> Option<Verdict> {
+        let now = write.arrived;
+        let is_first = self.waiting() == 0 || self.hold.is_holding();
+        if is_first && self.may_propose_at_once(write) {
+            return Some(self.propose(now, write));
+        }
+        self.window.on_blocked(now);
+        if self.bypasses(write) {
+            self.newest = Some(write.id);
+            return Some(Verdict::Propose(self.window.send_outside(now)));
+        }
+        None
+    }
+
+    /// Call it when watch streams become starved, and when the last of them has caught up.
+    pub fn on_watches(&mut self, now: Duration, are_starved: bool) {
+        self.hold.set_starved(are_starved);
+        self.advance_hold(now);
+    }
+
+    /// How many writes have arrived during a hold, and were subject to it.
+    #[must_use]
+    pub const fn held_writes(&self) -> u64 {
+        self.held_writes
+    }
+
+    fn advance_hold(&mut self, now: Duration) {
+        let was_holding = self.hold.is_holding();
+        self.hold.advance(now);
+        if !was_holding && self.hold.is_holding() {
+            self.waits_only_for_hold = self.waiting() == 0;
+        }
+        if was_holding && !self.hold.is_holding() {
+            // More writes at once would starve the watchers again, and no hold could stop them.
+            let is_backlog_small = (1..=STALL_BACKLOG_MAX).contains(&self.queue.cost);
+            self.burst = if self.waits_only_for_hold && is_backlog_small { Burst::Ended } else { Burst::None };
+            self.waits_only_for_hold = false;
+        }
     }
 
     fn may_propose_at_once(&self, write: Write) -> bool {
@@ -305,6 +355,7 @@ impl<T> WriteQueue<T> {
     /// Call it before [`Self::admit`].
     pub fn observe(&mut self, now: Duration, log_round: LogRound) {
         self.check_starvation(now);
+        self.advance_hold(now);
         let is_backlog_small = self.queue.cost <= STALL_BACKLOG_MAX;
         let has_new_leader = self.leaders_found < log_round.leaders_found;
         self.leaders_found = self.leaders_found.max(log_round.leaders_found);
@@ -350,7 +401,9 @@ impl<T> WriteQueue<T> {
 
     pub fn on_applied(&mut self, now: Duration, slot: Slot) {
         self.check_starvation(now);
-        self.window.on_completed(now, slot, self.waiting());
+        // Writes that wait for a hold do not show that the pipeline is saturated.
+        let waiting = if self.waits_only_for_hold { 0 } else { self.waiting() };
+        self.window.on_completed(now, slot, waiting);
     }
 
     /// A proposal was refused or lost. Its latency says nothing about the pipeline.
@@ -358,8 +411,11 @@ impl<T> WriteQueue<T> {
         self.window.on_failed(now, slot);
     }
 
-    /// Returns the next verdict. Call it after [`Self::on_applied`] and [`Self::on_tick`].
+    /// Returns the next verdict. Call it after [`Self::on_applied`], [`Self::on_tick`] and [`Self::on_watches`].
     pub fn poll(&mut self, now: Duration) -> Option<(T, Verdict)> {
+        if self.hold.is_holding() {
+            return None;
+        }
         let (head_id, &(head, _)) = self.queue.peek()?;
         self.check_burst(now, head);
         if self.burst == Burst::Ended {

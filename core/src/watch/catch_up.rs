@@ -41,6 +41,28 @@ impl Watchers {
         next.map(|(next, _)| *next)
     }
 
+    /// The lowest cursor from `first` on among the unsynced watchers whose streams have capacity.
+    #[must_use]
+    pub fn lowest_cursor_from(&self, first: i64) -> Option<i64> {
+        self.unsynced.range((first, FIRST)..).next().map(|(next, _)| *next)
+    }
+
+    /// The lowest cursor of each stream that has unsynced watchers, whether or not it has capacity.
+    #[must_use]
+    pub fn lowest_cursors(&self) -> BTreeMap<super::StreamId, i64> {
+        let mut cursors = BTreeMap::new();
+        let stalled = self
+            .streams
+            .iter()
+            .flat_map(|(stream, state)| state.stalled.iter().map(|id| WatcherId { stream: *stream, id: *id }));
+        let stalled = stalled.filter_map(|id| Some((self.registry.get(id)?.next, id)));
+        for (next, id) in self.unsynced.iter().copied().chain(stalled) {
+            let lowest = cursors.entry(id.stream).or_insert(next);
+            *lowest = next.min(*lowest);
+        }
+        cursors
+    }
+
     /// Skips the turn of a chunk that cannot be read now. Returns whether watchers at a later revision are next.
     pub fn skip_chunk(&mut self) -> bool {
         let Some(from) = self.next_catch_up_revision() else { return false };
@@ -76,8 +98,14 @@ impl Watchers {
         }
     }
 
-    /// Delivers a chunk to every unsynced watcher whose cursor is inside it.
+    /// Delivers the chunk whose turn it was to every unsynced watcher whose cursor is inside it.
     pub fn on_chunk(&mut self, chunk: &HistoryChunk, deliver: &mut impl FnMut(Delivery) -> SendResult) {
+        self.on_extra_chunk(chunk, deliver);
+        self.last_chunk_end = chunk.upto + 1;
+    }
+
+    /// Like [`Self::on_chunk`], for a chunk that takes no turn from the others.
+    pub fn on_extra_chunk(&mut self, chunk: &HistoryChunk, deliver: &mut impl FnMut(Delivery) -> SendResult) {
         assert!(chunk.from <= chunk.upto && chunk.upto <= self.position, "a chunk must not exceed the position");
         let watcher_ids = self.unsynced_within(chunk.from, chunk.upto);
         let mut selections = ChunkSelections::new(chunk, self.select_for(&watcher_ids, &chunk.changes));
@@ -99,7 +127,6 @@ impl Watchers {
             }
             self.advance_cursor(id, cursor, chunk.upto + 1, admitted);
         }
-        self.last_chunk_end = chunk.upto + 1;
     }
 
     /// The unsynced watchers whose cursors are from `from` to `upto`.

@@ -10,6 +10,7 @@
 //! - this file: creating and cancelling watchers
 //! - [`catch_up`]: unsynced watchers
 //! - [`progress`]: progress notifications
+//! - [`lag`]: whether a stream is behind because of the member
 //! - [`fragment`]: splitting large responses
 //!
 //! Invariants:
@@ -21,6 +22,7 @@
 pub mod catch_up;
 pub mod fragment;
 pub mod interval;
+pub mod lag;
 mod large;
 mod live;
 pub mod progress;
@@ -239,6 +241,12 @@ impl Watchers {
     #[must_use]
     pub const fn slow(&self) -> usize {
         self.slow
+    }
+
+    /// The number of unsynced watchers whose streams have capacity.
+    #[must_use]
+    pub fn catching_up(&self) -> usize {
+        self.unsynced.len()
     }
 
     /// The watched ranges with an ID above `id`.

@@ -115,7 +115,10 @@ impl<B: Backend> HistoryRead<B> {
     /// # Errors
     /// The backend failed or contains an invalid row.
     pub fn advance(&mut self) -> Result<Step, Fault> {
-        let step = ChunkSize { rows: self.size.rows, bytes: limits::WATCH_STEP_BYTES };
+        // One row beyond the chunk shows whether its last revision is complete.
+        let missing_rows = self.size.rows.checked_sub(self.changes.len()).filter(|rows| 0 < *rows);
+        let rows = missing_rows.map_or(self.size.rows, |rows| self.size.rows.min(rows + 1));
+        let step = ChunkSize { rows, bytes: limits::WATCH_STEP_BYTES };
         let history = self.store.changes(self.cursor, Revision::end_of(self.upto), step)?;
         // A concurrent compaction may have removed rows from this step.
         if self.from < self.store.compacted_for_watchers() {
@@ -238,9 +241,16 @@ impl<B: Backend> Store<B> {
             }
             previous
         };
+        if let Some(cached) = self.previous_values().get(previous) {
+            return Ok(Some(cached));
+        }
         let corrupt = |cause: String| Fault::store_corrupt(format!("revision {previous}: {cause}"));
         match self.shared.backend.get(Bucket::Key, RevisionKey::put(previous).as_slice())? {
-            Some(bytes) => buckets::decode_key_value(bytes).map(Some).map_err(|error| corrupt(error.to_string())),
+            Some(bytes) => {
+                let value = buckets::decode_key_value(bytes).map_err(|error| corrupt(error.to_string()))?;
+                self.previous_values().insert(previous, &value);
+                Ok(Some(value))
+            }
             // Compacted since the check above.
             None if revision < self.compacted_for_watchers() => Ok(None),
             None => Err(corrupt("present in the key index but missing from the store".to_owned())),

@@ -176,6 +176,7 @@ impl<B: Backend> Store<B> {
                 in_use: AtomicU64::new(0),
                 stats: StoreStats::default(),
                 revision_notifier: super::recent_revisions::RevisionNotifier::default(),
+                previous_values: std::sync::Mutex::default(),
             }),
         };
         store.record_size(size);

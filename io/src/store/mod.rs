@@ -39,6 +39,7 @@ pub mod meta;
 pub mod metadata_digest;
 pub mod online_copy;
 pub mod overlay;
+mod previous_values;
 pub mod recent_revisions;
 pub mod row_stream;
 pub mod scrub;
@@ -114,6 +115,7 @@ struct Shared<B> {
     stats: StoreStats,
     /// Notifies watchers of new revisions.
     revision_notifier: recent_revisions::RevisionNotifier,
+    previous_values: std::sync::Mutex<previous_values::PreviousValueCache>,
 }
 
 struct State {

@@ -8,16 +8,21 @@
 //! have to be held back in between.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard};
 
 use detcd_core::apply::{Event, EventKind, Write};
 use detcd_core::mvcc::KeyValue;
-use detcd_core::watch::{Change, PreviousValue, RevisionEvents};
+use detcd_core::watch::{Change, HistoryChunk, PreviousValue, RevisionEvents};
 use tokio::sync::Notify;
 
 use super::Store;
 use super::backend::Backend;
+use super::history::ChunkSize;
+use super::previous_values::PreviousValueCache;
 use crate::mutants::mutated;
+
+/// Previous values get this fraction of the memory. By default, that covers a full outbox.
+const PREVIOUS_VALUES_DIVISOR: usize = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct RecentRevisions {
@@ -66,6 +71,22 @@ impl RecentRevisions {
         Self { bytes_max: self.bytes_max, ..Self::default() }
     }
 
+    /// Whole revisions from `from` to at most `upto`. `None` if the log does not have the first of them.
+    fn chunk(&self, from: i64, upto: i64, size: ChunkSize) -> Option<HistoryChunk> {
+        let first = usize::try_from(from - self.revisions.front()?.revision).ok()?;
+        let mut chunk = HistoryChunk { from, upto: from - 1, changes: Vec::new() };
+        let mut bytes = 0;
+        for next in self.revisions.iter().skip(first).take_while(|next| next.revision <= upto) {
+            if size.rows <= chunk.changes.len() || size.bytes <= bytes {
+                break;
+            }
+            bytes += next.cost_bytes();
+            chunk.upto = next.revision;
+            chunk.changes.extend_from_slice(&next.changes);
+        }
+        (from <= chunk.upto).then_some(chunk)
+    }
+
     fn after(&self, position: i64, limit: usize, current: i64) -> RevisionsSince {
         if position == current {
             return RevisionsSince::Next(Vec::new());
@@ -104,10 +125,27 @@ pub(super) struct RevisionNotifier {
 }
 
 impl<B: Backend> Store<B> {
-    /// Size of the log of recent revisions, in bytes.
+    /// Size of the log of recent revisions and of the cached previous values, in bytes.
     #[must_use]
     pub fn recent_bytes(&self) -> usize {
-        self.read().recent.bytes
+        let previous_bytes = self.previous_values().bytes();
+        self.read().recent.bytes + previous_bytes
+    }
+
+    pub(super) fn previous_values(&self) -> MutexGuard<'_, PreviousValueCache> {
+        self.shared.previous_values.lock().expect("a panic aborts the process")
+    }
+
+    /// The oldest revision in the log.
+    #[must_use]
+    pub fn oldest_recent_revision(&self) -> Option<i64> {
+        self.read().recent.revisions.front().map(|oldest| oldest.revision)
+    }
+
+    /// Like a [`HistoryRead`](super::history::HistoryRead), but from the log. `None` if `from` is not in it.
+    #[must_use]
+    pub fn recent_chunk(&self, from: i64, upto: i64, size: ChunkSize) -> Option<HistoryChunk> {
+        self.read().recent.chunk(from, upto, size)
     }
 
     /// Starts keeping up to `bytes_max` bytes of recent revisions. Returns the revision after which the log starts.
@@ -116,14 +154,18 @@ impl<B: Backend> Store<B> {
         if mutated!(RecentTooLarge) {
             bytes_max *= 2;
         }
+        let previous_bytes_max = bytes_max / PREVIOUS_VALUES_DIVISOR;
+        *self.previous_values() = PreviousValueCache::new(previous_bytes_max);
         let mut state = self.write();
-        state.recent = RecentRevisions { bytes_max: Some(bytes_max), ..RecentRevisions::default() };
+        state.recent =
+            RecentRevisions { bytes_max: Some(bytes_max - previous_bytes_max), ..RecentRevisions::default() };
         state.current
     }
 
     /// Stops keeping recent revisions and frees them. Called when the last watcher is gone.
     pub fn disable_recent_revisions(&self) {
         self.write().recent = RecentRevisions::default();
+        *self.previous_values() = PreviousValueCache::default();
     }
 
     /// Returns up to `limit` revisions after the revision `position`.
@@ -193,6 +235,21 @@ mod tests {
         put(&mut recent, 10, 1);
         assert_eq!(revisions(recent.after(8, 9, 10)), None, "a gap is not skipped");
         assert_eq!(revisions(recent.after(9, 9, 10)), Some(vec![10]));
+    }
+
+    #[test]
+    fn chunk_ends_at_the_first_limit_and_needs_its_first_revision() {
+        let mut recent = RecentRevisions { bytes_max: Some(1 << 20), ..RecentRevisions::default() };
+        (6..=12).for_each(|main| put(&mut recent, main, 1_000));
+        let revisions = |from, upto, rows, bytes| {
+            let chunk = recent.chunk(from, upto, ChunkSize { rows, bytes })?;
+            assert_eq!(chunk.changes.last().map(|last| last.kv.modified), Some(chunk.upto));
+            Some(chunk.changes.iter().map(|change| change.kv.modified).collect::<Vec<_>>())
+        };
+        assert_eq!(revisions(7, 9, 100, 1 << 20), Some(vec![7, 8, 9]));
+        assert_eq!(revisions(7, 12, 2, 1 << 20), Some(vec![7, 8]));
+        assert_eq!(revisions(7, 12, 100, 1), Some(vec![7]));
+        assert_eq!((revisions(5, 12, 100, 1 << 20), revisions(13, 13, 100, 1 << 20)), (None, None));
     }
 
     #[test]

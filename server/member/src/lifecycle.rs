@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use detcd_config::{Config, Data, Features};
+use detcd_core::policy::Policy;
 use detcd_io::boot::execute::BootError;
 use detcd_io::boot::{marker, rollback};
 use detcd_io::disk::Disk;
@@ -120,6 +121,9 @@ pub(crate) async fn run_member<D: Disk, B: Backend, H: Runtime<B>>(
     task::spawn(fanout.run());
     task::spawn(restore_values::run(parts.member.clone()));
     task::spawn(parts.member.shedder().clone().run(parts.member.driver().clone()));
+    if config.policies.is_enabled(Policy::WatchPriority) {
+        task::spawn(parts.member.shedder().clone().prioritize_watches(parts.member.fanout().starvation()));
+    }
     task::spawn(health::run(parts.member.clone()));
     // Exits by itself once the driver has stopped.
     task::spawn(lessor.run());

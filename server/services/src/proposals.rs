@@ -275,7 +275,7 @@ impl<'a, B: Backend> Proposer<'a, B> {
                 timeout(timer.remaining(), self.wait_to_retry(permit.stage, &mut backoff)).await.ok()?;
             }
             let log_round = self.member.driver().state().log_round();
-            match shedder.admit_write(request, payload.len(), log_round, timer).await? {
+            match shedder.admit_write(request, field, payload.len(), log_round, timer).await? {
                 Ok(slot) => window_slot = Some(slot),
                 Err(status) => return Some(Err(status)),
             }

@@ -28,6 +28,7 @@
 //! - [`prefix_quotas`]: prefix quotas under faults
 //! - [`liveness`]: availability while a minority is sick for good
 //! - [`twin`]: the same situation with and without the automatic policies
+//! - [`watch_priority`]: heavy writers beside a watcher that falls behind
 //! - [`renewals`]: thousands of renewed leases on slow disks and links
 //! - [`lease_races`]: timings at which a lease could end early
 
@@ -59,4 +60,5 @@ pub mod stale_rights;
 mod store_faults;
 pub mod sweep;
 pub mod twin;
+pub mod watch_priority;
 pub mod write_free;

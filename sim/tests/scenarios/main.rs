@@ -24,6 +24,7 @@ mod sweep;
 mod twin;
 mod users;
 mod watch_oracle;
+mod watch_priority;
 
 /// Simulation runs are allocation-heavy, and each has its own thread.
 #[global_allocator]

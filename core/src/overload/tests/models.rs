@@ -42,7 +42,13 @@ impl Model {
             let heavy = (0..arrivals(now, model.open.len() as u64)).map(|index| ((now + index) % 6) as u16);
             for client in heavy.chain((now % 50 == 0).then_some(LIGHT)) {
                 number += 1;
-                let write = Write { id: id(client, number), bytes: 1_000, arrived: ms(now), timeout: ms(timeout) };
+                let write = Write {
+                    id: id(client, number),
+                    bytes: 1_000,
+                    arrived: ms(now),
+                    timeout: ms(timeout),
+                    is_lease: false,
+                };
                 model.open.insert(number, write);
                 match model.queue(number).admit(write, Memory::Enough) {
                     Some(verdict) => model.on_verdict(number, verdict),
@@ -418,7 +424,8 @@ fn peak_apply_backlog(apply: u64, arrivals: impl Fn(u64) -> u64) -> usize {
         for (client, timeout) in heavy.chain((!open.contains_key(&light)).then_some((LIGHT, 25_000))) {
             number += 1;
             light = if client == LIGHT { number } else { light };
-            let write = Write { id: id(client, number), bytes: 500, arrived: ms(now), timeout: ms(timeout) };
+            let write =
+                Write { id: id(client, number), bytes: 500, arrived: ms(now), timeout: ms(timeout), is_lease: false };
             open.insert(number, write);
             match queue.admit(write, Memory::Enough) {
                 Some(verdict) => verdicts.push((number, verdict)),

@@ -323,7 +323,7 @@ pub const FLAGS: &[Flag] = &[
     supported("bootstrap-defrag-threshold-megabytes", Uint, "0", Tuning, "defragment the database after startup if that reclaims at least this many MiB; 0 disables this"),
     own("auto-defrag-delay", Duration, "15m0s", Tuning, "defragment online, one member at a time, once half of the store and at least 32MiB have stayed free for this long; 0 disables this"),
     own("quota-auto-recover", Bool, "false", Tuning, "from 90% of --quota-backend-bytes, compact old history regardless of the retention, defragment, and disarm the NOSPACE alarm"),
-    own("disable-policies", UniqueTexts, "", Tuning, "comma-separated automatic policies to turn off, or all: load-shedding, client-diversion, leader-handover, fast-failover, maintenance-pacing; the variable DETCD_DISABLE_POLICIES adds to the list, and etcd ignores it"),
+    own("disable-policies", UniqueTexts, "", Tuning, "comma-separated automatic policies to turn off, or all: load-shedding, client-diversion, leader-handover, fast-failover, maintenance-pacing, watch-priority; the variable DETCD_DISABLE_POLICIES adds to the list, and etcd ignores it"),
     supported("max-learners", Int, "1", Tuning, "maximum number of learners in the cluster; must be the same on all members"),
     supported("snapshot-catchup-entries", Uint64, "5000", Tuning, "number of applied Raft entries kept in memory so that slow followers can catch up; 0 means 5000"),
     own("auto-cluster", Text, "", Clustering, "bootstrap, join, replace and remove members automatically; lists all possible members in order, as NAME=PEER_URL,... or as one NAME=PEER_URL in which {n} stands for 0 to 8"),

@@ -9,7 +9,7 @@ use detcd_config::watch::Limits;
 use detcd_core::watch::{StreamId, WatchedRange};
 use detcd_io::limits;
 use detcd_io::memory::{Consumer, MemoryBudget};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tonic::Status;
 
 use super::outbox::{Credit, FanoutShared, Outbox, WatchMetrics};
@@ -92,6 +92,12 @@ impl FanoutHandle {
     #[must_use]
     pub fn counts(&self) -> &WatchMetrics {
         &self.shared.counts
+    }
+
+    /// Follows whether any stream is [starved](detcd_core::watch::lag).
+    #[must_use]
+    pub fn starvation(&self) -> watch::Receiver<bool> {
+        self.shared.is_any_starved.subscribe()
     }
 
     /// Returns one page of the watched ranges, starting after the range with ID `after`.

@@ -9,6 +9,7 @@
 //! - [`handle`]: the interface for services
 //! - [`outbox`]: the queue of one stream
 //! - `queued`, `event_writer`: from the queue to the wire
+//! - `starvation`: whether heavy writers should wait for the streams
 //! - [`detcd_core::watch`]: the watch semantics
 
 pub(crate) mod event_writer;
@@ -17,6 +18,7 @@ pub mod outbox;
 mod pacing;
 mod progress;
 pub(crate) mod queued;
+mod starvation;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -29,6 +31,7 @@ use detcd_config::watch::Limits;
 use detcd_core::health::diversion::LEADERLESS_GRACE;
 use detcd_core::ids::Revision;
 use detcd_core::reply::Rejected;
+use detcd_core::watch::lag::StreamLag;
 use detcd_core::watch::{Create, Delivery, LargeRevision, SendResult, StreamId, WatcherId, Watchers};
 use detcd_io::clock::{DeadlineTimer, Instant};
 use detcd_io::entropy::Entropy;
@@ -49,6 +52,7 @@ use self::handle::{FanoutHandle, FanoutRequest, StreamCommand};
 use self::outbox::{Credit, FanoutShared, Message, Outbox, Registration, WatchRefusal};
 use self::pacing::CatchUpPacing;
 use self::queued::SharedCharges;
+use self::starvation::Sampling;
 use crate::request::refusal;
 
 /// Divisor for the chunk size of unsynced watchers while queued events use up the memory budget.
@@ -88,6 +92,7 @@ pub struct Fanout<B> {
     requests: mpsc::Receiver<FanoutRequest>,
     shared: Arc<FanoutShared>,
     steps: Steps<B>,
+    sampling: Sampling,
     rng: Entropy,
     settings: Settings,
     faults: mpsc::Sender<Fault>,
@@ -125,6 +130,7 @@ struct StreamState {
     /// A pending progress request, and the stream's later commands, which wait so that responses stay in request order.
     /// Bounded by the stream's credits.
     deferred: VecDeque<StreamCommand>,
+    lag: StreamLag,
 }
 
 /// The periodic leader check. Active while any stream requires a leader.
@@ -166,6 +172,7 @@ impl<B: Backend> Fanout<B> {
                 progress_after_catch_up: BTreeSet::new(),
                 timer: DeadlineTimer::default(),
             },
+            sampling: Sampling::default(),
             rng,
             settings,
             faults,
@@ -193,7 +200,7 @@ impl<B: Backend> Fanout<B> {
         let has_new_revisions = self.watchers.position() < self.target_revision();
         let is_due =
             |now| has_new_revisions && self.steps.sync_due <= now || needs_catch_up && self.steps.pacing.is_due(now);
-        if (has_new_revisions || needs_catch_up) && is_due(Instant::now()) {
+        if self.next_recent_cursor().is_some() || (has_new_revisions || needs_catch_up) && is_due(Instant::now()) {
             // Yield between steps.
             tokio::task::yield_now().await;
             return Some(None);
@@ -201,7 +208,8 @@ impl<B: Backend> Fanout<B> {
         let tick = self.ticks.first().map(|(due, _)| *due);
         let sync_due = has_new_revisions.then_some(self.steps.sync_due);
         let catch_up_due = needs_catch_up.then_some(self.steps.pacing.due);
-        let deadline = [tick, self.leader.due, sync_due, catch_up_due].into_iter().flatten().min();
+        let deadline =
+            [tick, self.leader.due, sync_due, catch_up_due, self.sampling.deadline()].into_iter().flatten().min();
         tokio::select! {
             biased;
             request = self.requests.recv() => request.map(Some),
@@ -224,20 +232,19 @@ impl<B: Backend> Fanout<B> {
             let Some(next) = request.take().or_else(|| self.requests.try_recv().ok()) else { break };
             self.on_request(next);
         }
-        let mut now = Instant::now();
+        let now = Instant::now();
+        self.sample_streams(now);
         self.advance(now);
         self.serve_progress_requests();
         let unsynced = self.watchers.slow();
+        self.catch_up_from_memory();
         // A scan is not paced, because all of the member's watchers may be waiting behind it.
         if let Some((scan, next)) = self.steps.scanning.take() {
             self.scan(scan, next).or_else(|fault| self.on_read_error(fault))?;
-        } else if self.steps.pacing.is_due(now) {
-            let started = Instant::now();
-            let result = self.catch_up();
-            now = Instant::now();
-            self.steps.pacing.schedule_next(started, now, self.store.current());
-            result.or_else(|fault| self.on_read_error(fault))?;
+        } else {
+            self.catch_up_from_store().or_else(|fault| self.on_read_error(fault))?;
         }
+        let now = Instant::now();
         if self.watchers.slow() < unsynced {
             self.report_progress_after_catch_up();
         }
@@ -346,12 +353,18 @@ impl<B: Backend> Fanout<B> {
         let Some(charge) = charge.filter(|_| refusal::check_growth(self.driver.memory()).is_ok()) else {
             return outbox.respond(Message::OverBudget { revision }, credit);
         };
+        let unsynced = self.watchers.slow();
         let created = create.and_then(|create| {
             let registration =
                 Registration { span: create.key_range(), filter: create.options.filter, _charge: charge };
             let created = self.watchers.create(stream, create, revision, compacted).map_err(WatchRefusal::Invalid)?;
             Ok((created, Box::new(registration)))
         });
+        if unsynced < self.watchers.slow()
+            && let Some(state) = self.streams.get_mut(&stream)
+        {
+            state.lag.on_history_requested();
+        }
         // Before the response, because its client may read the metrics next.
         self.update_metrics();
         match created {
@@ -380,9 +393,10 @@ impl<B: Backend> Fanout<B> {
         let next_tick = None;
         let last_notified = i64::MIN;
         let deferred = VecDeque::new();
+        let lag = StreamLag::default();
         self.streams.insert(
             stream,
-            StreamState { outbox, require_leader, opened, interval, next_tick, last_notified, deferred },
+            StreamState { outbox, require_leader, opened, interval, next_tick, last_notified, deferred, lag },
         );
     }
 
@@ -442,6 +456,45 @@ impl<B: Backend> Fanout<B> {
         offers.get()
     }
 
+    /// The lowest cursor of the unsynced watchers whose next revision is still in memory.
+    fn next_recent_cursor(&self) -> Option<i64> {
+        if self.watchers.slow() == 0 {
+            return None;
+        }
+        let oldest = self.store.oldest_recent_revision()?.max(self.store.compacted_for_watchers());
+        self.watchers.lowest_cursor_from(oldest)
+    }
+
+    /// Catches up the watchers that are only a little behind. That costs no more than live delivery, so it is not
+    /// paced. The lowest cursor goes first, so that its watchers join those ahead of them and then share their chunks.
+    fn catch_up_from_memory(&mut self) {
+        for _ in 0..limits::WATCH_CATCH_UPS_PER_STEP {
+            let Some(from) = self.next_recent_cursor() else { return };
+            let Some(chunk) = self.store.recent_chunk(from, self.watchers.position(), self.chunk_size()) else {
+                return;
+            };
+            self.watchers.on_extra_chunk(&chunk, &mut offer(&self.streams, self.driver.memory()));
+        }
+    }
+
+    /// Performs the catch-up steps that are due.
+    fn catch_up_from_store(&mut self) -> Result<(), Fault> {
+        for _ in 0..limits::WATCH_CATCH_UPS_PER_STEP {
+            let started = Instant::now();
+            self.steps.pacing.on_progress(started, self.store.current(), self.watchers.catching_up());
+            let has_work = self.steps.reading.is_some() || 0 < self.watchers.catching_up();
+            if !has_work || self.steps.scanning.is_some() || !self.steps.pacing.is_due(started) {
+                break;
+            }
+            self.catch_up()?;
+            // The pause is for the benefit of writers, who now wait for the watchers instead.
+            if !self.sampling.is_any_starved {
+                self.steps.pacing.schedule_next(started, Instant::now());
+            }
+        }
+        Ok(())
+    }
+
     /// Performs one catch-up step for unsynced watchers.
     fn catch_up(&mut self) -> Result<(), Fault> {
         self.watchers
@@ -460,7 +513,10 @@ impl<B: Backend> Fanout<B> {
         };
         match reading.advance()? {
             Step::More => self.steps.reading = Some((reading, size)),
-            Step::Done(chunk) => self.watchers.on_chunk(&chunk, &mut offer(&self.streams, self.driver.memory())),
+            Step::Done(chunk) => {
+                self.steps.pacing.on_read(chunk.upto + 1 - chunk.from);
+                self.watchers.on_chunk(&chunk, &mut offer(&self.streams, self.driver.memory()));
+            }
             Step::TooLarge(revision) => {
                 self.steps.scanning = Some((self.watchers.begin_large(revision), Revision::new(revision, 0)));
             }

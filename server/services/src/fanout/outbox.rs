@@ -8,7 +8,7 @@
 //! only when the response is dequeued.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
@@ -18,7 +18,7 @@ use detcd_core::mvcc::key_range::KeyRange;
 use detcd_core::reply::Rejected;
 use detcd_core::watch::{CreateError, Delivery, Filter, Payload, SendResult, StreamId, WatchOptions};
 use detcd_io::memory::{Charge, Priority};
-use tokio::sync::{Notify, OwnedSemaphorePermit};
+use tokio::sync::{Notify, OwnedSemaphorePermit, watch};
 use tonic::Status;
 
 use super::queued::{QueuedEvents, SharedCharges};
@@ -74,6 +74,8 @@ pub struct FanoutShared {
     /// Readers that have new events and have not been woken yet.
     readers: Mutex<Vec<Waker>>,
     pub(crate) counts: WatchMetrics,
+    /// Whether any stream falls behind for lack of its share of the member.
+    pub(super) is_any_starved: watch::Sender<bool>,
 }
 
 /// Streams whose state has changed.
@@ -142,6 +144,8 @@ pub(crate) struct Outbox {
     size: OutboxSize,
     shared: Arc<FanoutShared>,
     state: Mutex<State>,
+    is_blocked: AtomicBool,
+    has_sent: AtomicBool,
     _charge: Charge,
 }
 
@@ -181,8 +185,9 @@ impl Outbox {
         let queue = VecDeque::new();
         let end = None;
         let reader = None;
+        let (is_blocked, has_sent) = Default::default();
         let state = State { queue, bytes: 0, slots, messages: 0, is_starved: false, end, is_closed: false, reader };
-        Self { id, size, shared, state: Mutex::new(state), _charge: charge }
+        Self { id, size, shared, state: Mutex::new(state), is_blocked, has_sent, _charge: charge }
     }
 
     /// Offers events or a compaction notice. The reader is woken later by [`FanoutShared::wake_readers`].
@@ -290,6 +295,34 @@ impl Outbox {
         drop(state);
         self.shared.counts.pending_events.fetch_sub(queue.iter().map(|queued| queued.cost.1).sum(), Ordering::Relaxed);
         self.shared.notify_fanout(|notifications| notifications.closed.push(self.id));
+    }
+
+    /// The revision of the first queued event.
+    pub(super) fn first_revision(&self) -> Option<i64> {
+        self.lock().queue.iter().find_map(|queued| match &queued.message {
+            Message::Events { events, .. } => Some(events.next_revision()),
+            _ => None,
+        })
+    }
+
+    /// Whether the connection has taken a frame, and has not asked for the next one yet. It asks at once unless flow
+    /// control or the socket stops it.
+    pub(super) fn is_blocked(&self) -> bool {
+        self.is_blocked.load(Ordering::Relaxed)
+    }
+
+    /// Whether the connection has taken a frame since the last call.
+    pub(super) fn take_has_sent(&self) -> bool {
+        self.has_sent.swap(false, Ordering::Relaxed)
+    }
+
+    pub(crate) fn on_frame_requested(&self) {
+        self.is_blocked.store(false, Ordering::Relaxed);
+    }
+
+    pub(crate) fn on_frame_taken(&self) {
+        self.is_blocked.store(true, Ordering::Relaxed);
+        self.has_sent.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn count_receive_failure(&self) {

@@ -1,7 +1,9 @@
-//! Paces the fan-out: it pauses between catch-up steps, and after a delivery to many synced watchers.
+//! Paces the fan-out: it pauses between reads of history from the store, and after a delivery to many synced watchers.
 //!
 //! Whatever a step reads is then encoded by streams and consumed by clients, on CPUs that other work needs too. Without
-//! pauses, one watcher that starts far in the past would use all CPUs until it has caught up.
+//! pauses, one watcher that starts far in the past would use all CPUs until it has caught up. But a watcher must also
+//! gain on the writers, or it never catches up. There is therefore no pause until the unsynced watchers have read twice
+//! as many revisions as they would have received if they were synced.
 
 use std::time::Duration;
 
@@ -15,6 +17,12 @@ const BUSY_FACTOR: u32 = 12;
 const IDLE_FACTOR: u32 = 1;
 /// The longest pause after a catch-up step.
 const PAUSE_MAX: Duration = Duration::from_millis(20);
+/// Each new revision lets each unsynced watcher read this many without a pause.
+const REVISIONS_PER_WRITE: i64 = 2;
+/// More watchers mostly share their reads.
+const CREDITED_WATCHERS_MAX: usize = 8;
+/// The most revisions that can be saved up.
+const CREDIT_MAX: i64 = 16_000;
 
 /// There is no pause with up to this many synced watchers per revision.
 const UNPACED_WATCHERS_MAX: usize = 32;
@@ -41,11 +49,13 @@ pub(super) struct CatchUpPacing {
     /// The store's revision when it was last seen to change, and when that was.
     revision: i64,
     last_write: Option<Instant>,
+    /// How many revisions may still be read without a pause. The last chunk can overdraw it.
+    credit: i64,
 }
 
 impl Default for CatchUpPacing {
     fn default() -> Self {
-        Self { due: Instant::now(), revision: 0, last_write: None }
+        Self { due: Instant::now(), revision: 0, last_write: None, credit: 0 }
     }
 }
 
@@ -54,10 +64,27 @@ impl CatchUpPacing {
         self.due <= now
     }
 
-    /// Schedules the next step after one that ran from `started` to `now`, with the store at `revision`.
-    pub(super) fn schedule_next(&mut self, started: Instant, now: Instant, revision: i64) {
-        if self.revision < revision {
-            (self.revision, self.last_write) = (revision, Some(now));
+    /// The store is at `revision`, and this many unsynced watchers are ready for more.
+    pub(super) fn on_progress(&mut self, now: Instant, revision: i64, watchers: usize) {
+        let written = revision - std::mem::replace(&mut self.revision, revision);
+        if 0 < written {
+            let watchers = watchers.min(CREDITED_WATCHERS_MAX) as i64;
+            self.credit = CREDIT_MAX.min(self.credit + written.min(CREDIT_MAX) * REVISIONS_PER_WRITE * watchers);
+            self.last_write = Some(now);
+        }
+    }
+
+    /// A chunk of this many revisions has been read. One that began without credit was paid for by its pauses.
+    pub(super) fn on_read(&mut self, revisions: i64) {
+        if 0 < self.credit {
+            self.credit -= revisions.min(CREDIT_MAX);
+        }
+    }
+
+    /// Schedules the next step after one that ran from `started` to `now`.
+    pub(super) fn schedule_next(&mut self, started: Instant, now: Instant) {
+        if 0 < self.credit {
+            return;
         }
         let is_busy = self.last_write.is_some_and(|at| now.duration_since(at) < BUSY_WINDOW);
         let factor = if is_busy { BUSY_FACTOR } else { IDLE_FACTOR };
@@ -77,7 +104,8 @@ mod tests {
         let mut pacing = CatchUpPacing::default();
         let mut pause_for = |at: Duration, elapsed: Duration, revision| {
             let now = start + at;
-            pacing.schedule_next(now - elapsed, now, revision);
+            pacing.on_progress(now, revision, 0);
+            pacing.schedule_next(now - elapsed, now);
             assert!(!pacing.is_due(now));
             pacing.due - now
         };
@@ -87,6 +115,20 @@ mod tests {
         assert_eq!(pause_for(second + BUSY_WINDOW, STEP, 5), IDLE_FACTOR * STEP, "writes have stopped");
         assert_eq!(pause_for(2 * second, STEP, 6), BUSY_FACTOR * STEP, "writes have resumed");
         assert_eq!(pause_for(2 * second, 5 * STEP, 6), PAUSE_MAX, "the pause is capped");
+    }
+
+    #[test]
+    fn watchers_read_twice_what_is_written_before_the_first_pause() {
+        let mut pacing = CatchUpPacing::default();
+        let now = pacing.due + STEP;
+        pacing.on_progress(now, 1_000, 3);
+        let mut chunks = 0;
+        while pacing.is_due(now) {
+            pacing.on_read(1_000);
+            pacing.schedule_next(now - STEP, now);
+            chunks += 1;
+        }
+        assert_eq!(chunks, 2 * 3);
     }
 
     #[test]
@@ -104,7 +146,7 @@ mod tests {
         let mut pacing = CatchUpPacing::default();
         let now = pacing.due;
         assert!(pacing.is_due(now));
-        pacing.schedule_next(now, now + STEP, 0);
+        pacing.schedule_next(now, now + STEP);
         assert!(!pacing.is_due(now + STEP));
         assert!(pacing.is_due(now + 2 * STEP));
     }

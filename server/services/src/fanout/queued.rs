@@ -93,6 +93,14 @@ pub(crate) enum Walk {
 }
 
 impl QueuedEvents {
+    /// The revision of the next event. There must be one.
+    pub(crate) fn next_revision(&self) -> i64 {
+        match self {
+            Self::InMemory(charged, next) => charged.events[*next].kv.modified,
+            Self::Stored(stored) => stored.first.main,
+        }
+    }
+
     /// Passes the next events to `visit`. Nothing that is read from the store outlives the call.
     pub(crate) fn step<B: Backend>(
         &mut self,

@@ -15,12 +15,12 @@ use detcd_core::overload::writes::{LogRound, Memory, Slot, TICK_INTERVAL, Verdic
 use detcd_core::overload::{RequestId, TIMEOUT_MAX};
 use detcd_core::policy::{Policies, Policy};
 use detcd_io::clock::Instant;
-use detcd_io::codec::entry;
+use detcd_io::codec::entry::{self, Field};
 use detcd_io::coop;
 use detcd_io::handle::DriverHandle;
 use detcd_io::memory::{Consumer, MemoryBudget};
 use futures_util::future::select;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, oneshot, watch};
 use tonic::{Request, Status};
 
 use super::timeline::Timeline;
@@ -250,6 +250,14 @@ impl Shedder {
         }
     }
 
+    /// Holds heavy writers back whenever `starvation` is true. Ends with its sender.
+    pub async fn prioritize_watches(self: Arc<Self>, mut starvation: watch::Receiver<bool>) {
+        while starvation.changed().await.is_ok() {
+            let are_starved = *starvation.borrow_and_update();
+            self.advance_writes(|writes, now| writes.on_watches(now, are_starved));
+        }
+    }
+
     /// A probe can be lost too, so several may be in flight. Their interval and timeout limit them to about 50.
     async fn probe_with_noop(self: Arc<Self>, driver: DriverHandle, slot: Slot) {
         let ticket = driver.ticket();
@@ -273,6 +281,10 @@ impl Shedder {
 
     pub fn waiting_writes(&self) -> u64 {
         lock(&self.writes).waiting()
+    }
+
+    pub fn held_writes(&self) -> u64 {
+        lock(&self.writes).held_writes()
     }
 
     pub fn rejections(&self) -> Rejections {
@@ -302,6 +314,7 @@ impl Shedder {
     pub(crate) async fn admit_write(
         &self,
         request: Sheddable,
+        field: Field,
         bytes: usize,
         log_round: LogRound,
         timer: &mut WriteTimer,
@@ -310,7 +323,8 @@ impl Shedder {
         let timeout = limit(request.deadline.map(|deadline| deadline.saturating_duration_since(now)));
         let memory = if self.memory.is_nearly_exhausted(Consumer::Requests) { Memory::Low } else { Memory::Enough };
         let verdict = {
-            let write = Write { id, bytes: bytes as u64, arrived: now - self.epoch, timeout };
+            let is_lease = matches!(field, Field::LeaseGrant | Field::LeaseRevoke);
+            let write = Write { id, bytes: bytes as u64, arrived: now - self.epoch, timeout, is_lease };
             let mut writes = lock(&self.writes);
             writes.observe(write.arrived, log_round);
             let verdict = writes.admit(write, memory).ok_or_else(|| {

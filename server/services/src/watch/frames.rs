@@ -170,6 +170,7 @@ impl<B: Backend> Stream for Frames<B> {
     type Item = Result<Bytes, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.outbox.on_frame_requested();
         if let Some(frame) = ready!(self.delayed.poll_held(context)) {
             return Poll::Ready(Some(frame));
         }
@@ -181,6 +182,7 @@ impl<B: Backend> Stream for Frames<B> {
             self.failure = Some(status);
         }
         if !out.is_empty() {
+            self.outbox.on_frame_taken();
             return self.delayed.pass(Failpoint::BeforeSendWatchResponse, Ok(out.into()), context);
         }
         if let Some(status) = self.failure.take() {

@@ -30,6 +30,7 @@ var DetcdOnly = []string{
 	"etcd_server_requests_refused_total",
 	"etcd_server_requests_shed_total",
 	"etcd_server_client_requests_shed_total",
+	"etcd_server_writes_held_for_watchers_total",
 	"etcd_server_writes_waiting",
 	"etcd_server_metadata_mismatches",
 	"etcd_server_memory_anonymous_bytes",

@@ -25,4 +25,6 @@ pub(super) fn add(out: &mut Families, shedder: &Shedder, refusals: &RefusalCount
     }
     let help = "Writes that wait until earlier proposals are applied.";
     out.gauge("etcd_server_writes_waiting", help, shedder.waiting_writes() as f64);
+    let help = "Writes that were held back because the member was too busy to serve its watchers.";
+    out.counter("etcd_server_writes_held_for_watchers_total", help, shedder.held_writes());
 }
