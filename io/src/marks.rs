@@ -40,6 +40,7 @@ marks! {
     StreamBatchLost,
     StreamReadTimedOut,
     FullDiskTransfer,
+    CommitDeferred,
     RemovalApplied,
     RemovalReportedByPeer,
     EvictedEntriesReloaded,

@@ -17,12 +17,14 @@ use tokio::sync::oneshot;
 
 pub use self::log_snapshots::SnapshotInterval;
 use self::log_snapshots::{LogSnapshotState, LogSnapshots};
+use super::deferral::{self, DueBatch};
 use super::wal_queue::WalQueue;
 use super::{Settings, WorkerQueues};
 use crate::clock::Instant;
 use crate::fault::Fault;
 use crate::handle::Request;
 use crate::limits;
+use crate::marks::Mark;
 use crate::mutants::mutated;
 use crate::store::Store;
 use crate::store::backend::{Backend, Size};
@@ -52,6 +54,9 @@ pub(super) struct Durability<B> {
     pub(super) retained: Option<Index>,
     settings: Settings,
     batching: Batching,
+    /// When the open batch got its first change.
+    opened_at: Instant,
+    is_syncing_watermark: bool,
     /// The applied index of the last batch. Entries that change no row advance it only on demand.
     sealed: Index,
     /// The sealed batch, while it waits for the WAL.
@@ -79,6 +84,8 @@ enum Batching {
     Idle,
     /// Commit the open batch by this deadline.
     Due(Instant),
+    /// The commit of the open batch is [deferred](deferral). The watermark is synced up to this index instead.
+    Deferred(Index),
     /// Install the leader's snapshot once no commit is in flight. The snapshot covers any other applied changes.
     Install(LogPosition),
     /// Send nothing until the snapshot is installed.
@@ -109,6 +116,8 @@ impl<B: Backend> Durability<B> {
             trimmed: settings.snapshot_index,
             retained: None,
             batching: Batching::Idle,
+            opened_at: Instant::now(),
+            is_syncing_watermark: false,
             sealed: durable.index,
             unsynced_batch: None,
             space: Space::default(),
@@ -223,8 +232,12 @@ impl<B: Backend> Durability<B> {
         }
     }
 
-    pub(super) const fn commit_deadline(&self) -> Option<Instant> {
-        if let Batching::Due(due) = self.batching { Some(due) } else { None }
+    pub(super) fn commit_deadline(&self) -> Option<Instant> {
+        match self.batching {
+            Batching::Due(due) => Some(due),
+            Batching::Deferred(_) => Some(self.opened_at + deferral::AGE_MAX),
+            Batching::Idle | Batching::Install(_) | Batching::Installing => None,
+        }
     }
 
     /// Schedules the installation of a snapshot from the leader.
@@ -300,6 +313,12 @@ impl<B: Backend> Durability<B> {
                     return self.maybe_snapshot(self.store.applied());
                 }
                 self.maybe_snapshot(applied)?;
+            }
+            Some(Completion::WatermarkSynced) => self.is_syncing_watermark = false,
+            Some(Completion::WatermarkUnavailable) => {
+                self.is_syncing_watermark = false;
+                // Nobody waits for this flush. It only makes the commit start now.
+                self.flush(oneshot::channel().0);
             }
             Some(Completion::Space(store)) => self.set_space(self.space.wal, store),
             Some(Completion::ReserveLent(is_reserve_lent)) => self.space.is_reserve_lent = is_reserve_lent,
@@ -384,12 +403,18 @@ impl<B: Backend> Durability<B> {
                 self.batching = Batching::Idle;
                 return Ok(());
             }
-            Batching::Idle => now + self.settings.batch_interval,
+            Batching::Idle => {
+                self.opened_at = now;
+                now + self.settings.batch_interval
+            }
             Batching::Due(due) => due,
+            Batching::Deferred(synced) if synced == pending.index => self.opened_at + deferral::AGE_MAX,
+            Batching::Deferred(_) => (now + self.settings.batch_interval).min(self.opened_at + deferral::AGE_MAX),
         };
-        self.batching = Batching::Due(due);
-        let should_commit = operations >= self.settings.batch_operations
-            || due <= now
+        if self.batching != Batching::Deferred(pending.index) {
+            self.batching = Batching::Due(due);
+        }
+        let is_needed = operations >= self.settings.batch_operations
             || !self.flushes.open.is_empty()
             // Committing at the first such entry puts the snapshot where etcd's is.
             || overdue_entries == Some(0)
@@ -398,7 +423,13 @@ impl<B: Backend> Durability<B> {
             self.batching = Batching::Due(due.max(now + self.settings.batch_interval));
             return Ok(());
         }
-        if should_commit {
+        if !is_needed && due <= now && !is_forced && self.may_defer(raft, now) {
+            Mark::CommitDeferred.hit();
+            self.batching = Batching::Deferred(pending.index);
+            self.is_syncing_watermark = true;
+            return self.submit_job(Job::SyncWatermark);
+        }
+        if is_needed || due <= now {
             assert!(pending.index <= raft.commit(), "only committed entries are applied");
             self.batching = Batching::Idle;
             let batch = self.store.seal();
@@ -411,6 +442,16 @@ impl<B: Backend> Durability<B> {
             self.unsynced_batch = Some(batch);
         }
         Ok(())
+    }
+
+    /// Whether a sync of the watermark may replace the commit that is due.
+    fn may_defer(&self, raft: &Raft, now: Instant) -> bool {
+        // During any trouble the store is kept current, because an operator may soon need its file.
+        let is_healthy = self.space() == DiskSpace::Enough && !self.is_syncing_watermark;
+        let (operations, row_bytes) = self.store.pending();
+        let is_in_wal = self.store.applied().index <= raft.persisted();
+        let batch = DueBatch { age: now - self.opened_at, operations, row_bytes, is_in_wal };
+        self.settings.defers_commits && is_healthy && batch.may_be_deferred() && self.store.has_only_routine_changes()
     }
 
     /// The committer's queue has capacity for one job of each kind, so it is never full.
@@ -473,6 +514,7 @@ impl<B: Backend> Durability<B> {
                         Completion::Snapshotted { .. }
                         | Completion::NoSpaceForSnapshot { .. }
                         | Completion::Space(_) | Completion::ReserveLent(_)
+                        | Completion::WatermarkSynced | Completion::WatermarkUnavailable
                         | Completion::Installed | Completion::WalDamaged
                         | Completion::ValueCorrupt(_) | Completion::ValueRestored,
                     ) => {}

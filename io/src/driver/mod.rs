@@ -11,6 +11,7 @@
 
 mod apply;
 mod conf_changes;
+mod deferral;
 mod durability;
 mod effects;
 mod failover;
@@ -82,8 +83,10 @@ pub struct Settings {
     /// The heartbeat interval, which is one Raft tick.
     pub tick: Duration,
     pub election_timeout: Duration,
-    /// The longest time that an applied change waits to be committed to the store.
+    /// The longest time that an applied change waits to be committed to the store, unless that commit is deferred.
     pub batch_interval: Duration,
+    /// Whether the commit of a small batch may be deferred for a few seconds.
+    pub defers_commits: bool,
     /// The number of changes at which a batch is committed immediately.
     pub batch_operations: usize,
     /// The limit on changes that are applied but not yet durable.

@@ -314,6 +314,12 @@ impl<B: Backend> Store<B> {
         (state.overlay.open_operations(), state.overlay.is_committing())
     }
 
+    /// Whether the open batch changes nothing but keys and leases, and no alarm is active.
+    pub(crate) fn has_only_routine_changes(&self) -> bool {
+        let state = self.read();
+        state.overlay.changes_only_keys_and_leases() && state.alarms.iter().next().is_none()
+    }
+
     #[must_use]
     pub fn has_uncommitted_changes(&self) -> bool {
         self.batch_status() != (0, false)

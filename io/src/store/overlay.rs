@@ -64,6 +64,12 @@ impl Overlay {
         self.open.operations()
     }
 
+    /// Whether the open batch changes nothing but keys and leases.
+    #[must_use]
+    pub fn changes_only_keys_and_leases(&self) -> bool {
+        self.open.compacted_rows.is_empty() && self.open.tables.keys().all(|(bucket, _)| *bucket == Bucket::Lease)
+    }
+
     /// Whether a sealed batch is being committed.
     #[must_use]
     pub const fn is_committing(&self) -> bool {

@@ -2,7 +2,8 @@
 //!
 //! Invariant: a position is written only after the fsync that it describes has returned. A WAL that ends before it has
 //! lost synced records, however much its tail resembles a torn write. The file itself is synced only when the term or
-//! vote changes, so after a power loss its position may lag. A missing or invalid file proves nothing.
+//! vote changes, or in place of a store commit, so after a power loss its position may lag. A missing or invalid file
+//! proves nothing.
 //!
 //! A new term or vote, the *ballot*, counts as durable once both files have it. They are synced at the same time,
 //! because an election would otherwise take twice as long as etcd's. The watermark then still has the old position.
@@ -78,6 +79,15 @@ impl Watermark {
             [metadata.member.0, metadata.cluster, ballot.term.0, vote, seq, offset, last.0, inherited.0, identity];
         let fields = fields.map(u64::to_be_bytes);
         [fields.as_flattened(), &crc32c::crc32c(fields.as_flattened()).to_be_bytes()].concat()
+    }
+
+    /// Makes the file durable while the WAL writer keeps running. Returns false if the file cannot be opened: a member
+    /// runs without it after a full disk, and may be out of file descriptors.
+    pub(crate) async fn sync(disk: &impl Disk, dir: &Path) -> Result<bool, Fault> {
+        let path = dir.join(WATERMARK_FILE);
+        let Ok(file) = disk.open(&path, Access::Write).await else { return Ok(false) };
+        file.sync_data().await.map_err(Fault::disk("sync", &path))?;
+        Ok(true)
     }
 
     /// Removes the file of a WAL that another program has written, or that no longer exists.

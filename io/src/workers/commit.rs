@@ -47,6 +47,8 @@ const FREE_SEGMENTS_MIN: u64 = 4;
 pub enum Job {
     /// Make a batch durable.
     Commit(Arc<Batch>),
+    /// Make the WAL's watermark durable, in place of a commit.
+    SyncWatermark,
     /// Write a `.snap` file. The store must be durable at or beyond its index.
     Snapshot(Snapshot),
     /// Remove the WAL segments released by a durable snapshot record, and old `.snap` files, keeping the newest of
@@ -74,6 +76,10 @@ pub enum Completion {
         /// The store's new size.
         size: Size,
     },
+    /// The watermark is durable.
+    WatermarkSynced,
+    /// The watermark's file cannot be opened, so only a commit can show how far the WAL is synced.
+    WatermarkUnavailable,
     /// The disk space left for the store has changed. `Exhausted` means that a batch is waiting to be retried.
     Space(DiskSpace),
     /// A defragmentation has started and may use the store's reserve (`true`), or has ended (`false`).
@@ -287,6 +293,10 @@ impl<B: Backend, D: Disk> Committer<B, D> {
     async fn execute(&mut self, job: Job) -> Result<Option<Completion>, Fault> {
         match job {
             Job::Commit(batch) => self.commit(batch).await,
+            Job::SyncWatermark => {
+                let is_synced = wal::Watermark::sync(&self.disk, &self.config.paths.wal_dir).await?;
+                Ok(Some(if is_synced { Completion::WatermarkSynced } else { Completion::WatermarkUnavailable }))
+            }
             Job::Snapshot(file) => {
                 let index = file.position.index;
                 match snap::save_timed(&self.disk, &self.config.paths.snap(), &file, &self.stats).await {

@@ -260,6 +260,7 @@ fn store(settings: &Settings, memory: &Shares) -> Result<Store, Refused> {
     let limit = settings.signed("backend-batch-limit").max(0).unsigned_abs();
     Ok(Store {
         batch_interval: if interval == 0 { Duration::from_millis(100) } else { Duration::from_nanos(interval) },
+        is_batch_interval_explicit: interval != 0,
         batch_ops_max: if limit == 0 { 10_000 } else { limit },
         // Half of the share: the backend copies the rows while it commits them.
         overlay_max: OverlayLimits { bytes: memory.get(Consumer::Apply) / 2, ..OverlayLimits::default() },

@@ -228,11 +228,26 @@ pub struct HttpAccess {
     pub hosts: Vec<String>,
 }
 
+/// A smaller quota would be overshot noticeably while a commit is deferred.
+const DEFERRING_QUOTA_BYTES_MIN: i64 = 16 << 20;
+
+impl Config {
+    /// Whether a lightly loaded member may commit its store less often than the batch interval says. It must not if
+    /// scripts copy the store through `member/snap/db`, because they expect a file as recent as etcd's.
+    #[must_use]
+    pub fn defers_commits(&self) -> bool {
+        let has_small_quota = (0..DEFERRING_QUOTA_BYTES_MIN).contains(&self.limits.quota_bytes);
+        !self.store.is_batch_interval_explicit && self.data.linking == Linking::Off && !has_small_quota
+    }
+}
+
 /// Backend settings: write batching, compaction and defragmentation.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Store {
     /// The maximum time between commits.
     pub batch_interval: Duration,
+    /// Whether the operator has chosen `batch_interval`. See [`Config::defers_commits`].
+    pub is_batch_interval_explicit: bool,
     /// The maximum number of operations between commits.
     pub batch_ops_max: u64,
     /// The limit on applied data that is not yet durable. Has no flag.

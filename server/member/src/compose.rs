@@ -45,7 +45,7 @@ const FRAGMENT_OVERHEAD_BYTES: usize = 512 * 1024;
 /// The minimum number of WAL segments retained, regardless of the configuration.
 const WALS_MIN: usize = 2;
 /// The capacity of the committer's queue. At most one job of each kind is pending.
-const JOBS_MAX: usize = 6;
+const JOBS_MAX: usize = 7;
 
 /// The components of a member, connected but not yet running.
 pub struct Assembled<D: Disk, B: Backend> {
@@ -261,6 +261,7 @@ fn driver_settings<D: Disk, B: Backend>(
         tick: config.raft.heartbeat,
         election_timeout: config.raft.election,
         batch_interval: config.store.batch_interval,
+        defers_commits: config.defers_commits(),
         batch_operations: usize::try_from(config.store.batch_ops_max).unwrap_or(usize::MAX),
         overlay_max: config.store.overlay_max,
         apply_budget: config.store.apply_budget,

@@ -113,7 +113,9 @@ pub(crate) struct TestMember {
 }
 
 fn config() -> Config {
-    let args = ["--name=a", "--data-dir=d", "--memory-budget=512MiB"].map(str::to_owned);
+    // With an explicit interval, no commit is deferred, and the only syncs of files are those of the WAL's segments.
+    let args =
+        ["--name=a", "--data-dir=d", "--memory-budget=512MiB", "--backend-batch-interval=100ms"].map(str::to_owned);
     let outcome = config::read(&args, &[], |_| Err(std::io::ErrorKind::NotFound.into()));
     match outcome.result.unwrap() {
         config::Request::Start(config) => *config,

@@ -29,6 +29,7 @@
 //! - [`liveness`]: availability while a minority is sick for good
 //! - [`twin`]: the same situation with and without the automatic policies
 //! - [`watch_priority`]: heavy writers beside a watcher that falls behind
+//! - [`light_load`]: deferred store commits, and a power loss
 //! - [`renewals`]: thousands of renewed leases on slow disks and links
 //! - [`lease_races`]: timings at which a lease could end early
 
@@ -41,6 +42,7 @@ pub mod first_start;
 pub mod forced_cluster;
 pub(crate) mod leader_mover;
 pub mod lease_races;
+pub mod light_load;
 pub mod liveness;
 pub mod lock_retries;
 pub mod lost_commit;

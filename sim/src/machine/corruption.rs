@@ -83,6 +83,12 @@ impl Machine {
         inner.image.corruption = Some(corruption);
     }
 
+    /// The watermark of the WAL in `dir`, if it is valid.
+    #[must_use]
+    pub fn watermark(&self, dir: &Path) -> Option<Watermark> {
+        read_watermark(&self.lock(), dir)
+    }
+
     /// Destroys the second copy of the term and vote.
     pub fn lose_watermark(&self, dir: &Path) {
         let image = &mut self.lock().image;

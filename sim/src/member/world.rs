@@ -43,6 +43,7 @@ const SEPARATE_WAL_DIR: &str = "/log/wal";
 const RESTART_REMOVED_PER_MILLE: u64 = 300;
 /// In runs with store faults. Long enough for clients to reach corrupt rows first.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(5);
+const DEFAULT_BATCH_MILLIS: u64 = 100;
 /// Maximum time from start until a member serves requests, in the absence of faults.
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -60,7 +61,6 @@ pub(crate) fn configure_with_args(options: &MemberOptions, identity_args: &[Stri
         format!("--snapshot-catchup-entries={}", options.catch_up_entries),
         format!("--max-wals={}", options.wals_max),
         format!("--compaction-batch-limit={}", options.steps.sweep_rows),
-        format!("--backend-batch-interval={}ms", options.batch.millis),
         format!("--backend-batch-limit={}", options.batch.operations),
         format!("--election-timeout={}", options.election_millis),
         // The minimum cost. Slow hashing would only waste time in the simulator.
@@ -68,6 +68,10 @@ pub(crate) fn configure_with_args(options: &MemberOptions, identity_args: &[Stri
     ]
     .into();
     args.extend_from_slice(identity_args);
+    // Without the flag, a member uses that default, and defers its commits under light load.
+    if options.batch.millis != DEFAULT_BATCH_MILLIS {
+        args.push(format!("--backend-batch-interval={}ms", options.batch.millis));
+    }
     if options.quota_bytes > 0 {
         args.push(format!("--quota-backend-bytes={}", options.quota_bytes));
     }

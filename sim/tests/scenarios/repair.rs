@@ -75,3 +75,8 @@ fn repair_does_not_wait_for_a_commit_that_needs_the_corrupt_member() {
         assert_eq!(lost_commit::run_scenario(seed), Ok(()), "seed {seed}");
     }
 }
+
+#[test]
+fn deferred_commit_leaves_a_proof_that_the_wal_was_synced() {
+    (1..=20).try_for_each(detcd_sim::cluster::light_load::run_scenario).unwrap();
+}

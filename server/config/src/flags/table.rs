@@ -225,7 +225,7 @@ pub const FLAGS: &[Flag] = &[
     supported("initial-election-tick-advance", Bool, "true", Member, "shorten the first election timeout after startup, once a quorum is connected"),
     supported("quota-backend-bytes", Int64, "0", Member, "database size in bytes at which the NOSPACE alarm is raised and writes are rejected; 0 means 2 GiB; a negative value disables the quota"),
     no_effect("backend-bbolt-freelist-type", Text, "", Member, "the storage engine has only one freelist type").with_default_aliases(&["map"]),
-    supported("backend-batch-interval", Duration, "0s", Member, "maximum time before applied writes are committed to the backend; 0 means 100ms"),
+    supported("backend-batch-interval", Duration, "0s", Member, "maximum time before applied writes are committed to the backend; 0 means 100ms, or up to 3s under light load"),
     supported("backend-batch-limit", Int, "0", Member, "number of applied operations that triggers a backend commit; 0 means 10000"),
     supported("max-txn-ops", Uint, "128", Member, "maximum number of operations in a transaction"),
     supported("max-request-bytes", Uint, "1572864", Member, "maximum size of a client request in bytes; capped at 66000000"),
