@@ -43,6 +43,18 @@ pub struct Reserve {
 impl Reserve {
     pub const DEFAULT: Self = Self { bytes: 64 << 20 };
 
+    /// An empty store needs the part for deletes, and space for a few requests in flight.
+    const EMPTY_STORE_BYTES: u64 = 20 << 20;
+    /// Large stores keep this fraction of their size: a compaction step rewrites more branch pages there.
+    const LARGE_STORE_DIVISOR: u64 = 32;
+
+    /// The reserve of a store whose file has `used` bytes in use. It grows twice as fast as a small store does, so it
+    /// is complete long before that store could fill its volume.
+    pub(crate) fn bytes_for(self, used: u64) -> u64 {
+        let for_small_store = Self::EMPTY_STORE_BYTES + 2 * used;
+        self.bytes.min(for_small_store).max(used / Self::LARGE_STORE_DIVISOR)
+    }
+
     /// The part that puts never use, so that deletes and compactions work on a full disk.
     pub(crate) const fn minimum(self) -> u64 {
         self.bytes / 4

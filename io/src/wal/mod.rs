@@ -2,7 +2,7 @@
 //!
 //! A WAL is a sequence of segments in one directory. Each segment starts with the previous segment's checksum, the
 //! metadata and the newest hard state. Entries never span segments. The last segment is preallocated, so appends do not
-//! change its length. The next segment already exists as `0.tmp` or `1.tmp`.
+//! change its length. Unless the WAL is new, the next segment already exists as `0.tmp` or `1.tmp`.
 //!
 //! Invariants:
 //!
@@ -306,11 +306,6 @@ impl<D: Disk> Wal<D> {
         self.allocation.spare.prepare(&self.disk, &self.options.dir, self.options.segment_bytes).await
     }
 
-    /// Whether the next segment is preallocated.
-    pub const fn disk_space(&self) -> DiskSpace {
-        self.allocation.spare.disk_space()
-    }
-
     /// Flushes buffered records at a graceful shutdown; nothing acknowledged depends on it. The preallocated next
     /// segment stays on disk, so that it is available after a restart on a full disk.
     pub async fn close(mut self) -> Result<(), Fault> {
@@ -445,7 +440,8 @@ async fn create_with_directory<D: Disk>(
         disk.remove_dir_all(&staging_dir).await.map_err(Fault::disk("remove", &staging_dir))?;
     }
     disk.create_dir_all(&staging_dir).await.map_err(Fault::disk("create", &staging_dir))?;
-    let file = write_segment(disk, &staging_dir.join(name.to_string()), options.segment_bytes, records).await?;
+    let file =
+        write_segment(disk, &staging_dir.join(name.to_string()), options.first_segment_bytes(0), records).await?;
     disk.sync_dir(&staging_dir).await.map_err(Fault::disk("sync", &staging_dir))?;
     disk.rename(&staging_dir, &options.dir).await.map_err(Fault::disk("rename", &staging_dir))?;
     Ok(file)
@@ -461,7 +457,7 @@ async fn create_in_directory<D: Disk>(
     let dir = &options.dir;
     let staged = segment::spare_path(&options.dir, 0);
     check_no_segment(disk, dir).await?;
-    let file = write_segment(disk, &staged, options.segment_bytes, records).await?;
+    let file = write_segment(disk, &staged, options.first_segment_bytes(0), records).await?;
     // The staged file is locked now, so no other process can create a WAL between this check and the rename.
     check_no_segment(disk, dir).await?;
     Watermark::remove(disk, dir).await?;

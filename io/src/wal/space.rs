@@ -5,12 +5,15 @@
 //!
 //! The next segment is allocated as soon as the previous one is put to use. When that fails, the active segment is
 //! still nearly empty, and it serves as the reserve.
+//!
+//! A new WAL starts smaller, because many members never fill even one segment. Its first segment grows ahead of its
+//! records and is its own reserve. The next segment is allocated once the first has reached its full size.
 
 use detcd_core::raft::Write;
 
 use super::record::FRAME_HEADER_BYTES;
 use super::segment::SpareSegment;
-use super::{DiskSpace, SnapshotRecord, Wal};
+use super::{DiskSpace, Options, SEGMENT_BYTES, SnapshotRecord, Wal};
 use crate::disk::{Disk, File};
 use crate::fault::Fault;
 use crate::mutants::mutated;
@@ -23,6 +26,21 @@ const MEMBER_BYTES: u64 = 11;
 const SEGMENT_HEADER_BYTES: u64 = 3 * RECORD_OVERHEAD_BYTES;
 /// The last eighth of a segment is kept for votes and for the empty entries of new leaders, which reads depend on.
 const ELECTION_RESERVE_DIVISOR: u64 = 8;
+
+/// The space that a growing first segment has beyond twice its records. It is twice the reserve for elections.
+const GROWING_HEADROOM_BYTES: u64 = 2 * SEGMENT_BYTES / ELECTION_RESERVE_DIVISOR;
+const GROWTH_STEP_BYTES: u64 = 2_000_000;
+
+impl Options {
+    /// The length of the first segment while it holds `used` bytes. The segments of a small volume do not grow, because
+    /// they are no larger than a reserve must be.
+    pub(super) fn first_segment_bytes(&self, used: u64) -> u64 {
+        if self.segment_bytes < SEGMENT_BYTES {
+            return self.segment_bytes;
+        }
+        (2 * used + GROWING_HEADROOM_BYTES).next_multiple_of(GROWTH_STEP_BYTES).min(self.segment_bytes)
+    }
+}
 
 /// The disk space that the WAL holds for future records.
 pub(super) struct Allocation<F> {
@@ -70,6 +88,36 @@ impl<D: Disk> Wal<D> {
         self.extend(bytes).await
     }
 
+    /// Allocates the reserve, unless it is complete or the disk is full.
+    pub(super) async fn fill_reserve(&mut self) -> Result<(), Fault> {
+        match self.growing_length() {
+            Some(length) => self.extend(length - self.used_bytes()).await.map(drop),
+            None => self.prepare().await.map(drop),
+        }
+    }
+
+    /// Whether the reserve is complete.
+    pub fn disk_space(&self) -> DiskSpace {
+        match self.growing_length() {
+            Some(length) if length <= self.allocation.active_bytes => DiskSpace::Enough,
+            _ => self.allocation.spare.disk_space(),
+        }
+    }
+
+    /// The length that the active segment should have, if it is the first one and still grows.
+    fn growing_length(&self) -> Option<u64> {
+        Some(self.planned_length()).filter(|length| *length < self.options.segment_bytes)
+    }
+
+    fn planned_length(&self) -> u64 {
+        let is_first = self.tail().name.seq == 0;
+        if is_first { self.options.first_segment_bytes(self.used_bytes()) } else { self.options.segment_bytes }
+    }
+
+    fn used_bytes(&self) -> u64 {
+        self.end.offset + self.end.pending.len() as u64
+    }
+
     /// Classifies the space that is left while there is no next segment, and refills the reserve if it runs out.
     pub(super) async fn check_reserve(&mut self) -> Result<DiskSpace, Fault> {
         let floor = self.options.segment_bytes / ELECTION_RESERVE_DIVISOR;
@@ -78,7 +126,7 @@ impl<D: Disk> Wal<D> {
     }
 
     fn has_allocated(&self, bytes: u64) -> bool {
-        self.end.offset + self.end.pending.len() as u64 + bytes <= self.allocation.active_bytes
+        self.used_bytes() + bytes <= self.allocation.active_bytes
     }
 
     /// Grows the active segment, if necessary, until `bytes` more fit. Returns false if the disk is full.
@@ -89,10 +137,10 @@ impl<D: Disk> Wal<D> {
         self.check_not_failed()?;
         let tail = self.tail();
         let current_length = tail.file.size().await.map_err(Fault::disk("read the length of", &tail.path))?;
-        let needed = self.end.offset + self.end.pending.len() as u64 + bytes;
+        let needed = self.used_bytes() + bytes;
         // A segment that repair has truncated gets its full length back in one step. The current length is already
         // allocated, unless the file is a sparse copy.
-        let lengths = [current_length.max(self.options.segment_bytes), current_length, needed];
+        let lengths = [current_length.max(self.planned_length()), current_length, needed];
         for length in lengths.into_iter().filter(|length| needed <= *length) {
             // A run of zeros shorter than a frame header would be read as a torn write.
             let length = length.next_multiple_of(FRAME_HEADER_BYTES);
@@ -120,6 +168,28 @@ mod tests {
     use super::super::{EMPTY_WRITE, Metadata, Options};
     use super::*;
     use crate::disk::MemoryDisk;
+
+    #[test]
+    fn first_segment_grows_ahead_of_its_records_before_a_second_is_allocated() {
+        let (disk, metadata) = (MemoryDisk::new(), Metadata { member: MemberId(1), cluster: 2 });
+        let mut wal = ready(Wal::create(disk.clone(), Options::new("wal"), metadata, &EMPTY_WRITE)).unwrap();
+        let mut megabytes = Vec::new();
+        for index in 1..=4 {
+            ready(wal.fill_reserve()).unwrap();
+            assert_eq!(wal.disk_space(), DiskSpace::Enough);
+            let files = ready(disk.list(wal.dir())).unwrap();
+            let sizes = files.iter().map(|name| ready(disk.stat(&wal.dir().join(name))).unwrap().size_bytes);
+            megabytes.push(sizes.sum::<u64>() / 1_000_000);
+
+            let payload = vec![1; 10_000_000].into();
+            let entry = Entry { term: Term(1), index: Index(index), kind: EntryKind::Normal, payload };
+            let write = Write { entries: vec![entry], ..EMPTY_WRITE };
+            assert!(wal.has_allocated(write_bytes_max(&write)));
+            wal.append(&write);
+            ready(wal.sync()).unwrap();
+        }
+        assert_eq!(megabytes, [18, 38, 58, 58 + 64]);
+    }
 
     #[test]
     fn size_estimates_cover_records_with_the_longest_encoding() {

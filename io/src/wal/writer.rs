@@ -179,7 +179,7 @@ impl<D: Disk> Writer<D> {
         Ok(None)
     }
 
-    /// Preallocates the next segment and reports changes in the available space. Runs after the group's reports are
+    /// Refills the reserve and reports changes in the available space. Runs after the group's reports are
     /// sent.
     async fn update_disk_space(&mut self, is_retry: bool) -> Result<(), Stopped> {
         let space = match self.check_disk_space(is_retry).await {
@@ -205,7 +205,7 @@ impl<D: Disk> Writer<D> {
         }
         // On a full disk, the driver paces the retries.
         if self.disk_space == DiskSpace::Enough || is_retry {
-            self.wal.prepare().await?;
+            self.wal.fill_reserve().await?;
         }
         if self.wal.disk_space() == DiskSpace::Enough { Ok(DiskSpace::Enough) } else { self.wal.check_reserve().await }
     }

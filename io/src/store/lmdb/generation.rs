@@ -31,8 +31,6 @@ use crate::platform;
 const READERS_MAX: u32 = 512;
 /// Size of LMDB's lock file: a header plus one cache line per reader.
 const LOCK_FILE_BYTES: u64 = 128 + 64 * READERS_MAX as u64;
-/// Large stores keep this fraction of their size as the reserve: a compaction step rewrites more branch pages there.
-const HEADROOM_DIVISOR: u64 = 32;
 /// Reserve that remains during a defragmentation whose copy would not fit otherwise.
 const LAST_RESORT_BYTES: u64 = 1 << 20;
 /// Upper bound on the pages in a root-to-leaf path, including those freed and allocated when the path changes.
@@ -297,7 +295,7 @@ impl Generation {
 
     pub(super) fn fill_reserve(&self) -> Result<bool, Fault> {
         let used = self.used_bytes();
-        let headroom = self.reserve.bytes.max(used / HEADROOM_DIVISOR);
+        let headroom = self.reserve.bytes_for(used);
         let target_length = (used + headroom).next_multiple_of(self.reserve.growth_step());
         if target_length <= self.reserved.load(Ordering::Relaxed) {
             return Ok(true);

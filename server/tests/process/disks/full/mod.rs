@@ -186,7 +186,7 @@ async fn full_store_is_reclaimed_by_delete_compaction_and_defrag() {
     node.wait_until_writable().await;
     node.eventually("reserve", async |node| {
         let length = node.disk.path.join("data/member/lmdb/data.mdb").metadata().unwrap().len();
-        if 64 * MEBIBYTE < length { Ok(()) } else { Err(Status::unavailable("not allocated yet")) }
+        if 20 * MEBIBYTE < length { Ok(()) } else { Err(Status::unavailable("not allocated yet")) }
     })
     .await;
     node.disk.fill();
