@@ -106,7 +106,7 @@ func Run(ctx context.Context, site *twin.Site, servers twin.Servers, o Options) 
 	if err != nil {
 		return err
 	}
-	fmt.Println("| cluster | fault | on | succeeded | p99 | watch lag | leases lost |\n|---|---|---|--:|--:|--:|--:|")
+	fmt.Println("| cluster | fault | on | succeeded | p99 | watch lag | leases lost | succeeded by second, % |\n|---|---|---|--:|--:|--:|--:|---|")
 	var errs []error
 	for _, kinds := range o.Clusters {
 		lineup, err := servers.Lineup(kinds)
@@ -121,7 +121,7 @@ func Run(ctx context.Context, site *twin.Site, servers twin.Servers, o Options) 
 				}
 				outcome, err := site.Play(ctx, f.situation(o.Library, len(kinds), victim), lineup...)
 				if errors.Is(err, twin.ErrNeedsHosts) {
-					fmt.Printf("| %s | %s | %s | skipped | | | |\n", kinds, f.name, role)
+					fmt.Printf("| %s | %s | %s | skipped | | | | |\n", kinds, f.name, role)
 					errs = append(errs, nil)
 					continue
 				}
@@ -132,7 +132,7 @@ func Run(ctx context.Context, site *twin.Site, servers twin.Servers, o Options) 
 					return fmt.Errorf("%s: %w", name, err)
 				}
 				r := summarize(outcome)
-				fmt.Printf("| %s | %s | %s | %.1f %% | %d ms | %d ms | %d |\n", kinds, f.name, role, r.percent, r.p99/ms, r.lag/ms, r.lostLeases)
+				fmt.Printf("| %s | %s | %s | %.1f %% | %d ms | %d ms | %d | %s |\n", kinds, f.name, role, r.percent, r.p99/ms, r.lag/ms, r.lostLeases, bySecond(outcome, r.requests))
 				if !strings.Contains(kinds, "e") && !r.meetsGoals(o.Library) {
 					err = fmt.Errorf("%s showed at the clients", name)
 				}
@@ -147,6 +147,7 @@ func Run(ctx context.Context, site *twin.Site, servers twin.Servers, o Options) 
 }
 
 type result struct {
+	requests   int
 	percent    float64
 	p99, lag   time.Duration
 	lostLeases int
@@ -165,10 +166,10 @@ func (r result) meetsGoals(library twin.Library) bool {
 }
 
 func summarize(outcome twin.Outcome) (r result) {
-	var requests, failures int
+	var failures int
 	var latencies []time.Duration
 	for _, e := range outcome.Experiences {
-		requests += e.Requests
+		r.requests += e.Requests
 		failures += e.Failures + e.LostWrites
 		latencies = append(latencies, e.Latencies...)
 		r.lag = max(r.lag, e.WatchLag)
@@ -176,9 +177,24 @@ func summarize(outcome twin.Outcome) (r result) {
 		r.watchFailures += e.EndedStreams + e.MissedEvents
 		r.lateEvents += e.EventsAfterHealing
 	}
-	r.percent = 100 * float64(requests-failures) / float64(requests)
+	r.percent = 100 * float64(r.requests-failures) / float64(r.requests)
 	if slices.Sort(latencies); len(latencies) > 0 {
 		r.p99 = latencies[len(latencies)*99/100]
 	}
 	return r
+}
+
+// bySecond lists the share of the requests that succeeded, for each second in which they were due. The first second
+// precedes the fault. requests is the number of those in the observed time.
+func bySecond(outcome twin.Outcome, requests int) string {
+	perSecond := float64(requests) / observed.Seconds()
+	var shares []string
+	for second := range int((warmUp + grace + observed).Seconds()) {
+		successes := 0
+		for _, e := range outcome.Experiences {
+			successes += e.SuccessesBySecond[second]
+		}
+		shares = append(shares, fmt.Sprintf("%.0f", 100*float64(successes)/perSecond))
+	}
+	return strings.Join(shares, " ")
 }

@@ -28,8 +28,11 @@ type Experience struct {
 	LongestPause time.Duration
 	// JobTime is set only if all requests of a finite job succeeded.
 	JobTime time.Duration
-	// The drills use these three, and twins are not compared by them. Latencies include those of failed requests.
+	// The drills use these four, and twins are not compared by them. Latencies include those of failed requests.
 	Latencies []time.Duration
+	// SuccessesBySecond counts a steady client's successful requests by the second of the load in which they were due. It
+	// includes the grace period.
+	SuccessesBySecond map[int]int
 	// WatchLag is the longest time from the acknowledgment of a write to its event.
 	WatchLag time.Duration
 	// EventsAfterHealing had not arrived when the load and the faults ended.

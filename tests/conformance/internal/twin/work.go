@@ -283,7 +283,16 @@ func (w *worker) request(index int, done func()) {
 		}
 		w.record.Lock()
 		defer w.record.Unlock()
-		if w.isFinished || index < w.uncountedRequests() {
+		if w.isFinished {
+			return
+		}
+		if err == nil && w.Work.Kind.isSteady() {
+			if w.record.SuccessesBySecond == nil {
+				w.record.SuccessesBySecond = map[int]int{}
+			}
+			w.record.SuccessesBySecond[index/w.Work.Count]++
+		}
+		if index < w.uncountedRequests() {
 			return
 		}
 		w.record.Latencies = append(w.record.Latencies, time.Since(sent))
