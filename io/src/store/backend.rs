@@ -43,8 +43,9 @@ pub struct Reserve {
 impl Reserve {
     pub const DEFAULT: Self = Self { bytes: 64 << 20 };
 
-    /// An empty store needs the part for deletes, and space for a few requests in flight.
+    /// An empty store needs the part for deletes, and space for the requests in flight.
     const EMPTY_STORE_BYTES: u64 = 20 << 20;
+    const EMPTY_STORE_MINIMUM_BYTES: u64 = 4 << 20;
     /// Large stores keep this fraction of their size: a compaction step rewrites more branch pages there.
     const LARGE_STORE_DIVISOR: u64 = 32;
 
@@ -55,9 +56,10 @@ impl Reserve {
         self.bytes.min(for_small_store).max(used / Self::LARGE_STORE_DIVISOR)
     }
 
-    /// The part that puts never use, so that deletes and compactions work on a full disk.
-    pub(crate) const fn minimum(self) -> u64 {
-        self.bytes / 4
+    /// The part that puts never use, so that deletes and compactions work on a full disk. A small store needs less of
+    /// it, and must be able to lend the rest of its reserve to a defragmentation, whose copy needs this part too.
+    pub(crate) fn minimum(self, used: u64) -> u64 {
+        (used / 2).max(Self::EMPTY_STORE_MINIMUM_BYTES).min(self.bytes / 4)
     }
 
     /// The file grows in multiples of this size.
@@ -78,8 +80,8 @@ impl Size {
 
     /// Whether a defragmentation releases enough space for the new file's minimum reserve.
     #[must_use]
-    pub const fn defrag_frees_reserve(self, reserve: Reserve) -> bool {
-        self.in_use + reserve.minimum() <= self.allocated
+    pub fn defrag_frees_reserve(self, reserve: Reserve) -> bool {
+        self.in_use + reserve.minimum(self.in_use) <= self.allocated
     }
 }
 

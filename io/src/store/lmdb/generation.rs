@@ -85,7 +85,7 @@ impl Generation {
         let page_bytes = u64::from(env.unnamed_database_stat().page_size);
         let reserved = AtomicU64::new(0);
         let directory = directory.to_owned();
-        let put_floor = AtomicU64::new(reserve.minimum());
+        let put_floor = AtomicU64::new(0);
         let sequence = AtomicU64::new(0);
         let this = Self {
             env,
@@ -102,6 +102,7 @@ impl Generation {
             reserve,
             map_slack,
         };
+        this.put_floor.store(this.minimum_reserve(), Ordering::Relaxed);
         if let Some(summary) = this.read(|transaction| checked::summary(transaction))? {
             this.sequence.store(summary.sequence, Ordering::Release);
             this.saved_bytes.store(summary.saved_bytes, Ordering::Relaxed);
@@ -293,6 +294,10 @@ impl Generation {
         (self.env.info().last_page_number.min(map::SLACK_BYTES_MAX) as u64 + 1) * self.page_bytes
     }
 
+    fn minimum_reserve(&self) -> u64 {
+        self.reserve.minimum(self.used_bytes())
+    }
+
     pub(super) fn fill_reserve(&self) -> Result<bool, Fault> {
         let used = self.used_bytes();
         let headroom = self.reserve.bytes_for(used);
@@ -304,7 +309,7 @@ impl Generation {
         match disk::allocate(&self.file, target_length).map_err(Fault::disk("grow", &path)) {
             Ok(()) => {
                 self.reserved.store(target_length, Ordering::Relaxed);
-                self.put_floor.store(self.reserve.minimum(), Ordering::Relaxed);
+                self.put_floor.store(self.minimum_reserve(), Ordering::Relaxed);
             }
             Err(fault) if fault.is_no_space() => {
                 // Claim the space that a defragmentation released before the next WAL segment takes it.
@@ -321,7 +326,7 @@ impl Generation {
     }
 
     pub(super) fn fill_minimum_reserve(&self) -> Result<bool, Fault> {
-        let allocated = disk::allocate(&self.file, self.used_bytes() + self.reserve.minimum());
+        let allocated = disk::allocate(&self.file, self.used_bytes() + self.minimum_reserve());
         match allocated.map_err(Fault::disk("grow", &self.directory.join("data.mdb"))) {
             Err(fault) if fault.is_no_space() => Ok(false),
             result => result.map(|()| true),
@@ -337,7 +342,7 @@ impl Generation {
         let Some(new_length) = new_length else { return Ok(false) };
         self.reserved.store(0, Ordering::Relaxed);
         // Puts in flight were admitted against the whole reserve. If they stalled, so would all compactions after them.
-        self.put_floor.store(self.reserve.minimum() / 2, Ordering::Relaxed);
+        self.put_floor.store(self.minimum_reserve() / 2, Ordering::Relaxed);
         self.file.set_len(new_length).map_err(Fault::disk("truncate", &path))?;
         Ok(true)
     }
@@ -385,12 +390,12 @@ impl Generation {
 ///
 /// Another process may take the released space, so the minimum reserve is kept unless the copy needs it too.
 fn length_for_copy(size: Size, reserve: Reserve, length: u64, free: &RangeInclusive<u64>) -> Option<u64> {
-    let copy_reserve = if size.defrag_frees_reserve(reserve) { 0 } else { reserve.minimum() };
+    let copy_reserve = if size.defrag_frees_reserve(reserve) { 0 } else { reserve.minimum(size.in_use) };
     // A copy has no free space within its pages, so it may be much smaller than what is in use here.
     let needed_min = size.in_use / 4 + copy_reserve;
     let needed_max = size.in_use + copy_reserve + 2 * reserve.growth_step();
     let released = |new_length: u64| length.saturating_sub(new_length);
-    let default_length = size.allocated + reserve.minimum();
+    let default_length = size.allocated + reserve.minimum(size.allocated);
     let is_last_resort = size.defrag_frees_reserve(reserve) && free.start() + released(default_length) < needed_max;
     let new_length = if is_last_resort { size.allocated + LAST_RESORT_BYTES } else { default_length };
     (*free.start() < needed_max && new_length < length && needed_min <= free.end() + released(new_length))
