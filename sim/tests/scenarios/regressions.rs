@@ -176,7 +176,8 @@ fn quota_recovery_keeps_recent_history() {
 /// One member of three loses its machine while another lags. Repair would wait if the third were corrupted too.
 #[test]
 fn store_faults_spare_the_only_current_copy() {
-    let overrides = "trouble=20,moves,power-cuts,rot,steps,unlawful,compactions,streams,deletes,dice=11";
+    let overrides =
+        "trouble=20,moves,power-cuts,rot,steps,unlawful,compactions,streams,deletes,watchers,rate=30,dice=11";
     replay("21917355472255", overrides, &[" is lost", "store fault skipped"]);
 }
 
