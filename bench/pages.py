@@ -9,6 +9,8 @@ import subprocess
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
+import sick_chart
+
 Row = Sequence[str]
 
 PERFORMANCE = Path("docs/performance.md")
@@ -85,6 +87,14 @@ OWN_TABLES = {
         "Linearizable get p50, ms": ("cluster fixed rate", "range p50 ms"),
         "Linearizable get p99, ms": ("cluster fixed rate", "range p99 ms"),
     },
+}
+# The faults in the chart, by their names in the drill.
+SICK_FAULTS = {
+    ("fsync-900ms", "leader"): "The leader's fsyncs take 900 ms",
+    ("fsync-hangs", "leader"): "The leader's disk hangs",
+    ("large-packets-out", "leader"): "The leader loses large packets",
+    ("store-hangs", "follower"): "A follower's store hangs",
+    ("isolated", "follower"): "A follower is cut off",
 }
 FEW_PODS = ("few-pods", "kubernetes load")
 HEADLINES = {
@@ -163,6 +173,28 @@ def sick_rows(reports: Reports) -> list[Row]:
     ]
 
 
+def sick_table(reports: Reports, commit: str) -> str:
+    header = "Fault | Succeeded, % | etcd | p99, ms | etcd | Watch lag, ms | etcd | Leases lost | etcd"
+    return f"{table(header, sick_rows(reports))}\n\nCommit {commit}."
+
+
+def sick_shares(reports: Reports, fault: str, role: str) -> dict[str, list[float]]:
+    """Each server's percentage of successful requests, by second."""
+    cells = {server: reports.cells("sick", cluster, fault, role)[-1] for server, cluster in zip(SERVERS, CLUSTERS)}
+    return {server: [float(share) for share in cell.split()] for server, cell in cells.items()}
+
+
+def draw_sick_chart(reports: Reports) -> None:
+    faults = {label: sick_shares(reports, *fault) for fault, label in SICK_FAULTS.items()}
+    Path("docs/images/sick.svg").write_text(sick_chart.draw(faults))
+
+
+def write_sick_part(reports: Reports, commit: str) -> None:
+    text = sick_table(reports, commit)
+    draw_sick_chart(reports)
+    PERFORMANCE.write_text(filled(PERFORMANCE.read_text(), {"sick": text}))
+
+
 def overload_rows(reports: Reports) -> list[Row]:
     loads = [("cpu", "closed"), ("cpu", "2x"), ("cpu", "8x"), ("disk", "closed"), ("disk", "8x")]
     cells = {", ".join(load): [reports.cells("overload", cluster, *load) for cluster in CLUSTERS] for load in loads}
@@ -230,14 +262,14 @@ def draw_chart(name: str, title: str, bars: Iterable[Row]) -> None:
 
 
 def write_pages(reports: Reports, commit: str) -> None:
-    requests, sick = request_rows(reports), sick_rows(reports)
+    requests = request_rows(reports)
     tables = {
         "run": run_summary(reports, commit),
         "headlines": comparison(reports, HEADLINES),
         "requests": table("Load | Clients | Requests/s | etcd | p99, ms | etcd | CPU, µs | etcd", requests),
         "scenarios": comparison(reports, SCENARIOS),
         "kubernetes": table("Figure | Few pods | etcd | 5,000 nodes | 100,000 nodes", kubernetes_rows(reports)),
-        "sick": table("Fault | Succeeded, % | etcd | p99, ms | etcd | Watch lag, ms | etcd | Leases lost | etcd", sick),
+        "sick": sick_table(reports, commit),
         "overload": table(
             "Load | In time/s | etcd | Light client, % | etcd | Leases lost | etcd | Failed probes | etcd",
             overload_rows(reports),
@@ -249,8 +281,4 @@ def write_pages(reports: Reports, commit: str) -> None:
     clients = {"1": "1 client"}
     bars = [[f"{row[0]}, {clients.get(row[1], row[1] + ' clients')}", *row[6:]] for row in requests]
     draw_chart("cpu.svg", "Server CPU per request, µs (less is better)", bars)
-    draw_chart(
-        "sick.svg",
-        "p99 latency with one sick member of three, ms (the deadline is 2000)",
-        [[row[0], *row[3:5]] for row in sick],
-    )
+    draw_sick_chart(reports)

@@ -13,7 +13,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from pages import OWN_TABLES, MissingFigure, Reports, write_own_table, write_pages
+from pages import OWN_TABLES, MissingFigure, Reports, write_own_table, write_pages, write_sick_part
 
 REQUESTS = "put 1,linearizable 1,serializable 100,txn 100,mixed 90,lease keep-alive,audit log,cluster put"
 KUBERNETES = "--rows 'kubernetes load' --no-relists --no-backup"
@@ -91,6 +91,8 @@ def main() -> None:
     try:
         if not missing:
             write_pages(measured, args.commit)
+        elif args.only == "sick":
+            write_sick_part(measured, args.commit)
         elif args.only in OWN_TABLES:
             write_own_table(measured, args.only, args.commit)
         else:

@@ -2,7 +2,7 @@
 
 import unittest
 
-from pages import MissingFigure, Reports, filled, request_rows, sick_rows, table
+from pages import MissingFigure, Reports, filled, request_rows, sick_rows, sick_shares, table
 
 REQUESTS = """
 | put 1000 | requests/s | 3000 (2900–3100) | 1000 (900–1100) | 3.00 | at least 2 × etcd | pass |
@@ -21,6 +21,14 @@ class PagesTest(unittest.TestCase):
     def test_drill_that_ended_early_is_not_published(self):
         with self.assertRaises(MissingFigure):
             sick_rows(Reports({"sick": "| ddd | isolated | leader | 100.0 % | 5 ms | 6 ms | 0 |"}))
+
+    def test_chart_gets_each_servers_shares_by_second(self):
+        report = (
+            "| ddd | isolated | leader | 100.0 % | 5 ms | 6 ms | 0 | 100 71 100 |\n"
+            "| eee | isolated | leader | 66.6 % | 2002 ms | 9 ms | 2 | 100 60 67 |\n"
+        )
+        shares = sick_shares(Reports({"sick": report}), "isolated", "leader")
+        self.assertEqual(shares, {"detcd": [100, 71, 100], "etcd": [100, 60, 67]})
 
     def test_only_the_text_between_markers_is_replaced(self):
         page = "a\n<!-- one -->\n\n{}\n\n<!-- end -->\nb\n<!-- two -->\n\n{}\n\n<!-- end -->\n"
