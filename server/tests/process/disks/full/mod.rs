@@ -184,20 +184,44 @@ async fn full_store_is_reclaimed_by_delete_compaction_and_defrag() {
     let Some(mut node) = Node::new(directory.path(), "a", DISK_MEBIBYTES) else { return eprintln!("{SKIPPED}") };
     node.spawn();
     node.wait_until_writable().await;
+    // After this much data, both reserves have their full size, so the store is the first to run out.
+    let earlier = 24;
+    for number in 0..earlier {
+        node.kv().put(put(format!("k/earlier-{number}"), MEBIBYTE)).await.unwrap();
+    }
     node.eventually("reserve", async |node| {
         let length = node.disk.path.join("data/member/lmdb/data.mdb").metadata().unwrap().len();
-        if 20 * MEBIBYTE < length { Ok(()) } else { Err(Status::unavailable("not allocated yet")) }
+        if (24 + 64) * MEBIBYTE < length { Ok(()) } else { Err(Status::unavailable("not allocated yet")) }
     })
     .await;
+    node.disk.fill();
+    node.disk.free(20 * MEBIBYTE);
+    let written = node.put_until_refused(|number| format!("k/{number}"), i64::MAX).await;
+    assert_eq!(node.count(false).await, earlier + written);
+    node.disk.fill();
+    node.delete_and_compact().await;
+    node.wait_until_writable().await;
+    MaintenanceClient::new(node.channel.clone()).defragment(pb::DefragmentRequest {}).await.unwrap();
+    assert!(node.status().await.db_size < MEBIBYTE.cast_signed());
+    node.wait_until_writable().await;
+}
+
+/// The WAL's reserve cannot grow, so writes resume only once there is free space.
+#[tokio::test]
+async fn new_member_deletes_and_defragments_on_a_disk_that_fills_before_its_reserves_have_grown() {
+    let directory = tempfile::tempdir().unwrap();
+    let Some(mut node) = Node::new(directory.path(), "a", DISK_MEBIBYTES) else { return eprintln!("{SKIPPED}") };
+    node.spawn();
+    node.wait_until_writable().await;
     node.disk.fill();
     node.disk.free(30 * MEBIBYTE);
     let written = node.put_until_refused(|number| format!("k/{number}"), i64::MAX).await;
     assert_eq!(node.count(false).await, written);
     node.disk.fill();
     node.delete_and_compact().await;
-    node.wait_until_writable().await;
     MaintenanceClient::new(node.channel.clone()).defragment(pb::DefragmentRequest {}).await.unwrap();
     assert!(node.status().await.db_size < MEBIBYTE.cast_signed());
+    node.disk.free(u64::MAX);
     node.wait_until_writable().await;
 }
 
