@@ -51,6 +51,8 @@ pub struct Monitor {
     suspects_pause_until: Duration,
     /// On the leader, how long nothing has committed.
     commit: Stall,
+    /// Whether the last leader that this member has known was the member itself.
+    was_last_leader: bool,
     peers: Peers,
     condition: Condition,
     handovers: Handovers,
@@ -67,6 +69,7 @@ impl Monitor {
             current_at: Duration::ZERO,
             suspects_pause_until: Duration::ZERO,
             commit: Stall::default(),
+            was_last_leader: false,
             peers: Peers::new(election),
             condition: Condition::new(election),
             handovers: Handovers::new(election),
@@ -96,6 +99,9 @@ impl Monitor {
     /// `now` is monotonic, and measured from any fixed point.
     pub fn tick(&mut self, now: Duration, vitals: &Vitals) -> Plan {
         let mut plan = Plan { pause: self.election / 2, ..Plan::default() };
+        if vitals.role.leader.is_some() {
+            self.was_last_leader = vitals.role.is_leader;
+        }
         self.peers.retain_current(&vitals.role);
         plan.assessment.followers = self.peers.assess_followers(now, vitals);
         if vitals.role.other_voters.is_empty() || vitals.is_exempt {
@@ -150,9 +156,19 @@ impl Monitor {
                 Decision::CheckpointLeases => plan.checkpoints_leases = true,
                 Decision::HandOver(handover) => plan.handover = Some(handover),
             }
-            plan.avoids_leadership = self.handovers.has_just_handed_over(now) || self.condition.is_slow(now);
+            plan.avoids_leadership = self.avoids_leadership(now, vitals);
         }
         self.check_link(vitals, plan);
+    }
+
+    /// A slow member lets the others campaign first, unless it has just lost its leadership with uncommitted entries.
+    /// It may have their only copy, so their writes would be lost if another member won.
+    fn avoids_leadership(&self, now: Duration, vitals: &Vitals) -> bool {
+        if self.handovers.has_just_handed_over(now) || self.condition.has_hung_disk(now, vitals) {
+            return true;
+        }
+        let has_own_uncommitted_entries = self.was_last_leader && vitals.commit < vitals.last;
+        self.condition.is_slow(now) && !has_own_uncommitted_entries
     }
 
     fn check_link(&mut self, vitals: &Vitals, plan: &mut Plan) {
@@ -172,7 +188,9 @@ impl Monitor {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::health::latency::Latency;
     use crate::health::{Report, RoleVitals};
+    use crate::ids::Index;
 
     const PAUSED: MemberId = MemberId(2);
 
@@ -200,6 +218,32 @@ mod tests {
             }
         }
         worst
+    }
+
+    /// Whether member 1, whose syncs take 200 ms, lets the others campaign first once `leader` is lost.
+    fn slow_member_yields(leader: MemberId, uncommitted: u64) -> bool {
+        let mut monitor = Monitor::new(Duration::from_secs(1), Policies::ALL_ENABLED);
+        let wal = Latency { sustained: Duration::from_millis(200), ..Latency::default() };
+        let mut yields = false;
+        for (tick, leader) in (0..).zip([Some(leader), Some(leader), None]) {
+            let now = tick * monitor.interval();
+            let other_voters = [2, 3].map(MemberId).into();
+            let is_leader = leader == Some(MemberId(1));
+            let role = RoleVitals { is_leader, is_voter: true, leader, other_voters, ..RoleVitals::default() };
+            let plan = monitor.tick(now, &Vitals { role, wal, last: Index(uncommitted), ..Vitals::default() });
+            yields = plan.avoids_leadership;
+            for id in plan.polls {
+                monitor.on_response(now, id, Response::Report(Report::default()));
+            }
+        }
+        yields
+    }
+
+    #[test]
+    fn slow_member_yields_an_election_unless_it_has_led_and_has_uncommitted_entries() {
+        assert!(slow_member_yields(MemberId(2), 5));
+        assert!(slow_member_yields(MemberId(1), 0));
+        assert!(!slow_member_yields(MemberId(1), 5));
     }
 
     #[test]

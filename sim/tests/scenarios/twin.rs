@@ -123,6 +123,7 @@ fn compaction_does_not_overtake_a_watch_that_returns_to_its_recovered_member() {
     assert_no_harm(&Situation::draw(23_325));
 }
 
+/// The first leader has a slow disk, and returns during that election. Its own writes are lost unless it campaigns.
 #[test]
 fn forwarded_writes_outlast_an_election_of_several_rounds() {
     assert_no_harm(&Situation::draw(20_899));
