@@ -1,6 +1,8 @@
 //! Self-clocked fair queueing (Golestani, 1994): connections that keep requests waiting get equal shares of the cost.
 //!
 //! A heavy connection gets a smaller share, so that light ones are still served when the capacity is very low.
+//!
+//! Some requests can be marked as *spared*. They can be served in fair turns while all others stand still.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::net::SocketAddr;
@@ -16,6 +18,8 @@ pub(super) struct FairQueue<T> {
     flows: BTreeMap<SocketAddr, Flow<T>>,
     /// The flows by `finish`.
     order: BTreeSet<(u64, SocketAddr)>,
+    /// The same, but only the flows that have spared requests.
+    spared_order: BTreeSet<(u64, SocketAddr)>,
     /// All requests by number, which is the order of their arrival.
     arrivals: BTreeSet<(u64, SocketAddr)>,
     virtual_time: u64,
@@ -28,6 +32,8 @@ pub(super) struct FairQueue<T> {
 pub(super) struct Flow<T> {
     /// By number, with their costs.
     pub(super) requests: BTreeMap<u64, (u64, T)>,
+    /// The numbers of the spared ones.
+    spared: BTreeSet<u64>,
     pub(super) cost: u64,
     /// Stays set until no request waits.
     pub(super) is_heavy: bool,
@@ -40,6 +46,7 @@ impl<T> Default for FairQueue<T> {
         Self {
             flows: BTreeMap::new(),
             order: BTreeSet::new(),
+            spared_order: BTreeSet::new(),
             arrivals: BTreeSet::new(),
             virtual_time: 0,
             length: 0,
@@ -67,13 +74,29 @@ impl<T> FairQueue<T> {
         let flow = self.flows.entry(id.connection).or_insert_with(|| {
             let finish = self.virtual_time + cost;
             self.order.insert((finish, id.connection));
-            Flow { requests: BTreeMap::new(), cost: 0, is_heavy: false, finish }
+            Flow { requests: BTreeMap::new(), spared: BTreeSet::new(), cost: 0, is_heavy: false, finish }
         });
         flow.requests.insert(id.number, (cost, request));
         self.arrivals.insert((id.number, id.connection));
         flow.cost += cost;
         flow.is_heavy |= LIGHT_REQUESTS_MAX < flow.requests.len();
         (self.length, self.cost) = (self.length + 1, self.cost + cost);
+    }
+
+    /// Marks a waiting request as spared.
+    pub(super) fn spare(&mut self, id: RequestId) {
+        let flow = self.flows.get_mut(&id.connection).expect("the request is waiting");
+        flow.spared.insert(id.number);
+        self.spared_order.insert((flow.finish, id.connection));
+    }
+
+    /// Like [`Self::peek`], but as if only the spared requests were waiting.
+    pub(super) fn peek_spared(&self) -> Option<(RequestId, &T)> {
+        let (_, connection) = *self.spared_order.first()?;
+        let flow = &self.flows[&connection];
+        let number = *flow.spared.first()?;
+        let (_, request) = &flow.requests[&number];
+        Some((RequestId { connection, number }, request))
     }
 
     /// The oldest request of the flow whose turn it is.
@@ -99,9 +122,13 @@ impl<T> FairQueue<T> {
         }
         if let Some(flow) = self.flows.get_mut(&id.connection) {
             self.order.remove(&(flow.finish, id.connection));
+            let has_spared = self.spared_order.remove(&(flow.finish, id.connection));
             let cost = flow.requests.values().next().map_or(0, |(cost, _)| *cost);
             flow.finish += if flow.is_heavy { HEAVY_COST_FACTOR * cost } else { cost };
             self.order.insert((flow.finish, id.connection));
+            if has_spared {
+                self.spared_order.insert((flow.finish, id.connection));
+            }
         }
         request
     }
@@ -110,6 +137,9 @@ impl<T> FairQueue<T> {
         let flow = self.flows.get_mut(&id.connection)?;
         let (cost, request) = flow.requests.remove(&id.number)?;
         self.arrivals.remove(&(id.number, id.connection));
+        if flow.spared.remove(&id.number) && flow.spared.is_empty() {
+            self.spared_order.remove(&(flow.finish, id.connection));
+        }
         flow.cost -= cost;
         (self.length, self.cost) = (self.length - 1, self.cost - cost);
         if flow.requests.is_empty() {

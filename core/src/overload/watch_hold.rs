@@ -12,11 +12,14 @@
 //! # Invariants
 //!
 //! - No hold lasts longer than `HOLD_MAX`, and holds take at most two thirds of the time.
-//! - A write with a short deadline is not held. Nor is one from a light connection, unless those are the load.
+//! - A lease request or a write with a short deadline is not held. Nor is a write from a light connection, unless those
+//!   are the load. That includes the writes that are in the queue when a hold begins.
 
 use alloc::collections::BTreeMap;
 use core::net::SocketAddr;
 use core::time::Duration;
+
+use super::writes::Write;
 
 /// Long enough for the writes in flight to complete, and for streams to send a backlog of two periods.
 const HOLD_MAX: Duration = Duration::from_millis(400);
@@ -33,6 +36,11 @@ const ALL_LIGHT_BURST: Duration = Duration::from_millis(50);
 const MEASURED_AFTER_HOLD: Duration = Duration::from_secs(3);
 /// Further connections count as light.
 const CONNECTIONS_MAX: usize = 16_384;
+
+/// Whether this write is never held, however much its connection writes.
+pub(super) fn is_exempt(write: Write) -> bool {
+    write.is_lease || write.timeout < HELD_TIMEOUT_MIN
+}
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum State {
@@ -95,13 +103,14 @@ impl WatchHold {
     }
 
     /// Counts a new write of this cost, and returns whether it must wait for the end of a hold.
-    pub(super) fn holds(&mut self, now: Duration, connection: SocketAddr, cost: u64, timeout: Duration) -> bool {
+    pub(super) fn holds(&mut self, write: Write, cost: u64) -> bool {
+        let now = write.arrived;
         if self.measured_until <= now {
             self.allowances.clear();
             return false;
         }
-        let is_light = self.spend_allowance(now, connection, cost);
-        if !self.is_holding() || timeout < HELD_TIMEOUT_MIN {
+        let is_light = self.spend_allowance(now, write.id.connection, cost);
+        if !self.is_holding() || is_exempt(write) {
             return false;
         }
         let passes = is_light && self.all_light_whole_at < now + ALL_LIGHT_BURST;

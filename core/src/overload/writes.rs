@@ -10,7 +10,8 @@
 //! 4. It waits in the `fair_queue`. At the head, it is proposed, unless too little of its timeout is left. If it
 //!    belongs to a `burst` that has ended, or has waited for a stall that has ended, it does not wait for the window.
 //!
-//! During a [hold for watchers](super::watch_hold), a held write skips the first two ways, and the queue stands still.
+//! During a [hold for watchers](super::watch_hold), a held write skips the first two ways. Only *spared* writes leave
+//! the queue: lease requests, writes with a short deadline, and the writes of light connections.
 //!
 //! Every second turn goes to the oldest write instead, if that has waited long and its connection is not flooding.
 //!
@@ -31,7 +32,7 @@ use super::burst::Burst;
 use super::connections::Connections;
 use super::fair_queue::{FairQueue, Flow};
 pub use super::pipeline::Slot;
-use super::watch_hold::WatchHold;
+use super::watch_hold::{self, WatchHold};
 use super::window::{State, Window};
 use super::{LIGHT_REQUESTS_MAX, RequestId, SHORT_WAIT_MAX, TIMEOUT_MAX, shows_overload, wait_max};
 
@@ -137,6 +138,8 @@ pub struct WriteQueue<T> {
     /// Whether the queue was empty when the current hold began, so that its writes wait only for that.
     waits_only_for_hold: bool,
     held_writes: u64,
+    /// The write that was held last.
+    newest_held: Option<RequestId>,
     /// Whether the last write that left the queue was served in its connection's turn.
     was_fair_turn: bool,
     /// When a write last joined the queue.
@@ -160,6 +163,7 @@ impl<T> Default for WriteQueue<T> {
             hold: WatchHold::default(),
             waits_only_for_hold: false,
             held_writes: 0,
+            newest_held: None,
             was_fair_turn: false,
             joined_at: Duration::ZERO,
             bypass_full_at: Duration::ZERO,
@@ -193,8 +197,9 @@ impl<T> WriteQueue<T> {
         if memory == Memory::Low {
             self.burst = Burst::None;
         }
-        if !write.is_lease && self.hold.holds(now, write.id.connection, OVERHEAD + write.bytes, write.timeout) {
+        if self.hold.holds(write, OVERHEAD + write.bytes) {
             self.held_writes += 1;
+            self.newest_held = Some(write.id);
         } else if let Some(verdict) = self.pass(write) {
             return Some(verdict);
         }
@@ -210,7 +215,7 @@ impl<T> WriteQueue<T> {
     /// Proposes a write without queueing it, if it may be.
     fn pass(&mut self, write: Write) -> Option<Verdict> {
         let now = write.arrived;
-        let is_first = self.waiting() == 0 || self.hold.is_holding();
+        let is_first = self.head().is_none();
         if is_first && self.may_propose_at_once(write) {
             return Some(self.propose(now, write));
         }
@@ -220,6 +225,12 @@ impl<T> WriteQueue<T> {
             return Some(Verdict::Propose(self.window.send_outside(now)));
         }
         None
+    }
+
+    /// The write whose turn it is.
+    fn head(&self) -> Option<Write> {
+        let head = if self.hold.is_holding() { self.queue.peek_spared() } else { self.queue.peek() };
+        head.map(|(_, (write, _))| *write)
     }
 
     /// Call it when watch streams become starved, and when the last of them has caught up.
@@ -340,6 +351,15 @@ impl<T> WriteQueue<T> {
     pub fn wait(&mut self, write: Write, waiter: T) {
         self.joined_at = write.arrived;
         self.queue.push(write.id, OVERHEAD + write.bytes, (write, waiter));
+        let is_spared = if self.hold.is_holding() {
+            self.newest_held != Some(write.id)
+        } else {
+            let is_heavy = self.queue.flow(write.id.connection).is_some_and(|flow| flow.is_heavy);
+            !is_heavy || watch_hold::is_exempt(write)
+        };
+        if is_spared {
+            self.queue.spare(write.id);
+        }
     }
 
     /// The caller has left, before or after its write was proposed.
@@ -413,10 +433,8 @@ impl<T> WriteQueue<T> {
 
     /// Returns the next verdict. Call it after [`Self::on_applied`], [`Self::on_tick`] and [`Self::on_watches`].
     pub fn poll(&mut self, now: Duration) -> Option<(T, Verdict)> {
-        if self.hold.is_holding() {
-            return None;
-        }
-        let (head_id, &(head, _)) = self.queue.peek()?;
+        let head = self.head()?;
+        let head_id = head.id;
         self.check_burst(now, head);
         if self.burst == Burst::Ended {
             if self.waiting() == 1 {
@@ -447,6 +465,9 @@ impl<T> WriteQueue<T> {
     /// closed loop on a hundred, although the order of arrival serves both. A connection that floods gets no such
     /// turns.
     fn overtaken_write(&self, now: Duration) -> Option<RequestId> {
+        if self.hold.is_holding() {
+            return None;
+        }
         let (id, &(write, _)) = self.queue.oldest()?;
         let has_waited_long = write.arrived + SHORT_WAIT_MAX < now;
         let is_flooding =
