@@ -9,7 +9,7 @@
 
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -144,6 +144,10 @@ pub async fn run_as(plan: &Plan, access: &Access, mut on_edge: impl FnMut(Window
         opened_at = Instant::now();
         state.enter(Phase::Measured);
         run_for(&mut clients, measured).await?;
+        // One slow fsync can outlast a short window, which then stays open until the first response.
+        while !state.has_measured.load(Ordering::Relaxed) && opened_at.elapsed() < STALL_TIMEOUT {
+            run_for(&mut clients, measured / 10).await?;
+        }
         state.enter(Phase::Closed);
         let elapsed = opened_at.elapsed();
         on_edge(WindowEdge::Closed);
@@ -196,6 +200,8 @@ struct RunState {
     next_op: AtomicU64,
     completed: AtomicU64,
     refused: AtomicU64,
+    /// Whether a request has succeeded inside the window.
+    has_measured: AtomicBool,
     phase: AtomicU8,
     /// When the window closes, wakes clients that are waiting for their scheduled start.
     closed: watch::Sender<bool>,
@@ -216,6 +222,7 @@ impl RunState {
             next_op: AtomicU64::new(0),
             completed: AtomicU64::new(0),
             refused: AtomicU64::new(0),
+            has_measured: AtomicBool::new(false),
             phase: AtomicU8::new(Phase::WarmUp as u8),
             closed: watch::Sender::new(false),
             latencies: Default::default(),
@@ -261,6 +268,7 @@ impl RunState {
         self.completed.fetch_add(1, Ordering::Relaxed);
         if self.is_in(Phase::Measured) {
             self.latencies[shard].lock().expect("lock is not poisoned")[rpc as usize].record(latency);
+            self.has_measured.store(true, Ordering::Relaxed);
         }
     }
 

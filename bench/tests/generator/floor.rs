@@ -88,6 +88,14 @@ async fn window_excludes_warm_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn short_window_stays_open_until_the_first_response() {
+    let server = TestServer::start().await;
+    let span = Span::Window { warm_up: Duration::from_millis(500), measured: Duration::from_millis(10) };
+    let plan = Plan { pace: Pace::Scheduled { per_second: 1 }, ..server.plan(Workload::Put, span) };
+    assert!(0 < run(&plan, |_| ()).await.expect("a run").requests());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scheduled_pace_is_not_exceeded() {
     let server = TestServer::start().await;
     let plan = Plan { pace: Pace::Scheduled { per_second: 200 }, ..server.plan(Workload::Put, Span::Count(41)) };
