@@ -7,7 +7,8 @@
 //! still nearly empty, and it serves as the reserve.
 //!
 //! A new WAL starts smaller, because many members never fill even one segment. Its first segment grows ahead of its
-//! records and is its own reserve. The next segment is allocated once the first has reached its full size.
+//! records and is its own reserve. If it cannot grow, writes continue until only that reserve is left. The next segment
+//! is allocated once the first has reached its full size.
 
 use detcd_core::raft::Write;
 
@@ -27,9 +28,12 @@ const SEGMENT_HEADER_BYTES: u64 = 3 * RECORD_OVERHEAD_BYTES;
 /// The last eighth of a segment is kept for votes and for the empty entries of new leaders, which reads depend on.
 const ELECTION_RESERVE_DIVISOR: u64 = 8;
 
-/// The space that a growing first segment has beyond twice its records. It is twice the reserve for elections.
-const GROWING_HEADROOM_BYTES: u64 = 2 * SEGMENT_BYTES / ELECTION_RESERVE_DIVISOR;
+/// The reserve at the end of a growing first segment. It is twice the reserve for elections.
+const GROWING_RESERVE_BYTES: u64 = 2 * SEGMENT_BYTES / ELECTION_RESERVE_DIVISOR;
 const GROWTH_STEP_BYTES: u64 = 2_000_000;
+/// The space that a growing first segment has beyond twice its records. The part above the reserve lets even an empty
+/// member take some writes while another program fills the disk.
+const GROWING_HEADROOM_BYTES: u64 = GROWING_RESERVE_BYTES + 2 * GROWTH_STEP_BYTES;
 
 impl Options {
     /// The length of the first segment while it holds `used` bytes. The segments of a small volume do not grow, because
@@ -90,18 +94,18 @@ impl<D: Disk> Wal<D> {
 
     /// Allocates the reserve, unless it is complete or the disk is full.
     pub(super) async fn fill_reserve(&mut self) -> Result<(), Fault> {
-        match self.growing_length() {
-            Some(length) => self.extend(length - self.used_bytes()).await.map(drop),
-            None => self.prepare().await.map(drop),
+        let Some(length) = self.growing_length() else { return self.prepare().await.map(drop) };
+        if !self.extend(length - self.used_bytes()).await? {
+            // After a restart, this finds the space that the segment already has.
+            self.extend(GROWING_RESERVE_BYTES).await?;
         }
+        Ok(())
     }
 
     /// Whether the reserve is complete.
     pub fn disk_space(&self) -> DiskSpace {
-        match self.growing_length() {
-            Some(length) if length <= self.allocation.active_bytes => DiskSpace::Enough,
-            _ => self.allocation.spare.disk_space(),
-        }
+        let is_own_reserve = self.growing_length().is_some() && self.has_allocated(GROWING_RESERVE_BYTES);
+        if is_own_reserve { DiskSpace::Enough } else { self.allocation.spare.disk_space() }
     }
 
     /// The length that the active segment should have, if it is the first one and still grows.
@@ -188,7 +192,7 @@ mod tests {
             wal.append(&write);
             ready(wal.sync()).unwrap();
         }
-        assert_eq!(megabytes, [18, 38, 58, 58 + 64]);
+        assert_eq!(megabytes, [22, 42, 62, 62 + 64]);
     }
 
     #[test]

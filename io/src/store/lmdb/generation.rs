@@ -317,7 +317,8 @@ impl Generation {
                 // Count free pages, so that writes resume after a compaction. They may be too fragmented for a given
                 // batch, so half of the reserve must lie past the last page.
                 let length = self.file.metadata().map_err(Fault::disk("stat", &path))?.len();
-                let is_reusable = self.size()?.in_use + headroom + 2 * self.reserve.growth_step() <= length;
+                let in_use = self.size()?.in_use;
+                let is_reusable = in_use + self.reserve.bytes_for(in_use) + 2 * self.reserve.growth_step() <= length;
                 return Ok(is_reusable && disk::allocate(&self.file, used + headroom / 2).is_ok());
             }
             Err(fault) => return Err(fault),

@@ -206,9 +206,26 @@ async fn full_store_is_reclaimed_by_delete_compaction_and_defrag() {
     node.wait_until_writable().await;
 }
 
-/// The WAL's reserve cannot grow, so writes resume only once there is free space.
 #[tokio::test]
-async fn new_member_deletes_and_defragments_on_a_disk_that_fills_before_its_reserves_have_grown() {
+async fn new_member_serves_a_light_load_while_another_program_fills_its_disk() {
+    let directory = tempfile::tempdir().unwrap();
+    let Some(mut node) = Node::new(directory.path(), "a", DISK_MEBIBYTES) else { return eprintln!("{SKIPPED}") };
+    node.spawn();
+    node.wait_until_writable().await;
+    compact(&node.channel, true).await.unwrap();
+    node.disk.fill();
+    for _ in 0..100 {
+        node.kv().put(put("k/0", 32 << 10)).await.unwrap();
+        compact(&node.channel, true).await.unwrap();
+    }
+    node.stop(Signal::SIGKILL);
+    node.disk.fill();
+    node.spawn();
+    node.wait_until_writable().await;
+}
+
+#[tokio::test]
+async fn full_store_is_reclaimed_before_the_reserves_have_grown() {
     let directory = tempfile::tempdir().unwrap();
     let Some(mut node) = Node::new(directory.path(), "a", DISK_MEBIBYTES) else { return eprintln!("{SKIPPED}") };
     node.spawn();
@@ -219,9 +236,9 @@ async fn new_member_deletes_and_defragments_on_a_disk_that_fills_before_its_rese
     assert_eq!(node.count(false).await, written);
     node.disk.fill();
     node.delete_and_compact().await;
+    node.wait_until_writable().await;
     MaintenanceClient::new(node.channel.clone()).defragment(pb::DefragmentRequest {}).await.unwrap();
     assert!(node.status().await.db_size < MEBIBYTE.cast_signed());
-    node.disk.free(u64::MAX);
     node.wait_until_writable().await;
 }
 
