@@ -38,6 +38,10 @@ impl Backpressure {
         self.is_write_blocked = is_blocked;
     }
 
+    pub(super) const fn is_write_blocked(&self) -> bool {
+        self.is_write_blocked
+    }
+
     /// Returns whether reading resumes. Until then, the blocked write wakes the connection.
     pub(super) fn on_turn_ended(&mut self) -> bool {
         if !self.is_write_blocked {

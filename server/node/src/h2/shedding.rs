@@ -30,6 +30,7 @@ use crate::h2::write_buffer::BufferedSocket;
 mod tests;
 
 const KEEP_ALIVE_PATH: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
+const WATCH_PATH: &str = "/etcdserverpb.Watch/Watch";
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// A trailers-only response that does not touch the dynamic table. It starts with status 200 and the content type.
 const REJECTION: &[u8] =
@@ -67,6 +68,9 @@ impl ClientConnection {
     pub(crate) fn sheds_request(&self, request: &mut Request<Incoming>) -> bool {
         if request.uri().path() == KEEP_ALIVE_PATH {
             request.extensions_mut().insert(self.renewed_ttl.clone());
+        }
+        if request.uri().path() == WATCH_PATH {
+            request.extensions_mut().insert(self.socket.input_backlog());
         }
         let Some(method) = self.may_shed().then(|| Method::of(request.uri().path().as_bytes())).flatten() else {
             return false;

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
 use detcd_core::overload::backlog::Unread;
+use detcd_services::request::input_backlog::InputBacklog;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::h2::pings::PingEnforcer;
@@ -66,6 +67,7 @@ struct Shared {
     read_bytes_max: u64,
     /// Since the socket was last drained, or the connection was reported as busy.
     busy_bytes: u64,
+    input_backlog: InputBacklog,
 }
 
 impl BufferedSocket {
@@ -83,6 +85,7 @@ impl BufferedSocket {
             read_bytes: 0,
             read_bytes_max: READ_BYTES_MAX,
             busy_bytes: 0,
+            input_backlog: InputBacklog::default(),
             inserted: Vec::new(),
         };
         Self { shared: Arc::new(Mutex::new(shared)), streams: Arc::default() }
@@ -96,6 +99,10 @@ impl BufferedSocket {
     /// How long the request that was just read has waited, if the connection has a backlog.
     pub(crate) fn unread(&self) -> Option<Unread> {
         self.lock().pings.unread()
+    }
+
+    pub(crate) fn input_backlog(&self) -> InputBacklog {
+        self.lock().input_backlog.clone()
     }
 
     pub(crate) fn hold_eof(&self) {
@@ -116,6 +123,8 @@ impl BufferedSocket {
     pub(crate) fn resume_reading(&self) -> bool {
         let mut shared = self.lock();
         let has_input = std::mem::take(&mut shared.read_bytes) >= shared.read_bytes_max;
+        // A full socket shows a slow client or link, whatever the unread input may say.
+        shared.input_backlog.set(has_input && !shared.pings.backpressure.is_write_blocked());
         shared.read_bytes_max =
             if shared.pings.on_turn_ended(has_input) { STARVED_READ_BYTES_MAX } else { READ_BYTES_MAX };
         shared.pings.backpressure.on_turn_ended() || has_input
@@ -377,6 +386,20 @@ mod tests {
         assert!(socket.lock().buffer.len() <= BUFFER_BYTES_MAX);
         drop(peer);
         assert!(poll_fn(|context| socket.poll_send(context)).await.is_err(), "the peer has disconnected");
+    }
+
+    #[tokio::test]
+    async fn input_backlog_lasts_while_turns_end_at_the_read_limit_and_the_client_reads() {
+        let (socket, _peer) = pair().await;
+        let has_backlog_after = |read_bytes, is_write_blocked| {
+            socket.lock().on_read(read_bytes);
+            socket.lock().pings.backpressure.set_write_blocked(is_write_blocked);
+            socket.resume_reading();
+            socket.input_backlog().exists()
+        };
+        assert!(has_backlog_after(READ_BYTES_MAX, false));
+        assert!(!has_backlog_after(100, false));
+        assert!(!has_backlog_after(READ_BYTES_MAX, true));
     }
 
     #[tokio::test]

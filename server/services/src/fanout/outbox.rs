@@ -9,7 +9,7 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::task::{Context, Poll, Waker};
 
 use detcd_common::status::rejected;
@@ -22,6 +22,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, watch};
 use tonic::Status;
 
 use super::queued::{QueuedEvents, SharedCharges};
+use crate::request::input_backlog::InputBacklog;
 
 /// Queue slots that are covered by the stream's own charge.
 const FREE_SLOTS: usize = 16;
@@ -146,6 +147,7 @@ pub(crate) struct Outbox {
     state: Mutex<State>,
     is_blocked: AtomicBool,
     has_sent: AtomicBool,
+    input_backlog: OnceLock<InputBacklog>,
     _charge: Charge,
 }
 
@@ -185,9 +187,9 @@ impl Outbox {
         let queue = VecDeque::new();
         let end = None;
         let reader = None;
-        let (is_blocked, has_sent) = Default::default();
+        let (is_blocked, has_sent, input_backlog) = Default::default();
         let state = State { queue, bytes: 0, slots, messages: 0, is_starved: false, end, is_closed: false, reader };
-        Self { id, size, shared, state: Mutex::new(state), is_blocked, has_sent, _charge: charge }
+        Self { id, size, shared, state: Mutex::new(state), is_blocked, has_sent, input_backlog, _charge: charge }
     }
 
     /// Offers events or a compaction notice. The reader is woken later by [`FanoutShared::wake_readers`].
@@ -305,10 +307,14 @@ impl Outbox {
         })
     }
 
-    /// Whether the connection has taken a frame, and has not asked for the next one yet. It asks at once unless flow
-    /// control or the socket stops it.
+    pub(crate) fn follow_input(&self, backlog: &InputBacklog) {
+        self.input_backlog.get_or_init(|| backlog.clone());
+    }
+
+    /// Whether the stream waits for its client. The connection has then taken a frame, and flow control or the socket
+    /// keeps it from asking for the next one. That proves nothing while the member has yet to read the client's input.
     pub(super) fn is_blocked(&self) -> bool {
-        self.is_blocked.load(Ordering::Relaxed)
+        self.is_blocked.load(Ordering::Relaxed) && !self.input_backlog.get().is_some_and(InputBacklog::exists)
     }
 
     /// Whether the connection has taken a frame since the last call.
@@ -409,6 +415,16 @@ mod tests {
 
     fn offer(outbox: &Outbox, bytes: usize) -> SendResult {
         outbox.offer(delivery(bytes), &mut SharedCharges::new(&MemoryBudget::default()))
+    }
+
+    #[test]
+    fn stream_does_not_count_as_blocked_while_its_connection_has_unread_input() {
+        let (outbox, backlog) = (outbox(1 << 20, 4), InputBacklog::default());
+        outbox.follow_input(&backlog);
+        outbox.on_frame_taken();
+        assert!(outbox.is_blocked());
+        backlog.set(true);
+        assert!(!outbox.is_blocked());
     }
 
     #[test]

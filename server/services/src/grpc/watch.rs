@@ -25,6 +25,7 @@ use crate::context::{ServerContext, respond};
 use crate::fanout::handle::{FanoutStopped, WatchStreamHandle};
 use crate::request::caller::Caller;
 use crate::request::diversion::{self, StreamCall};
+use crate::request::input_backlog::InputBacklog;
 use crate::respond::chunked_reply::AcceptsChunks;
 use crate::respond::encoded::{EncodedStream, PREFIX_BYTES};
 use crate::task;
@@ -60,6 +61,9 @@ impl<B: Backend> Watch for WatchService<B> {
             Err(status) if self.member.diverter().defers_watch(retries) => Err(Status::unavailable(status.message())),
             opened => opened,
         }?;
+        if let Some(backlog) = request.extensions().get::<InputBacklog>() {
+            handle.outbox.follow_input(backlog);
+        }
         let outbox = Arc::clone(&handle.outbox);
         let member = self.member.clone();
         let reader_task = task::spawn(async move {

@@ -4,6 +4,7 @@ pub mod caller;
 pub mod certificate;
 pub mod diversion;
 pub mod header;
+pub mod input_backlog;
 pub(crate) mod receipt;
 pub mod refusal;
 pub mod shedder;
