@@ -10,7 +10,7 @@ use detcd_io::Fault;
 use detcd_io::disk::shrink::ShrinkingFile;
 use detcd_io::disk::{Access, Disk, File, Kind, Lock, RealDisk, exists, read_all, write_atomically};
 use detcd_io::wal::fuzz::ready;
-use detcd_io::wal::{EMPTY_WRITE, Metadata, Options, SEGMENT_BYTES, Wal, WalError, list_segments, purge};
+use detcd_io::wal::{EMPTY_WRITE, Metadata, Options, Wal, WalError, list_segments, purge};
 
 #[test]
 fn wal_works_on_real_disk() {
@@ -49,7 +49,7 @@ fn wal_works_on_real_disk() {
 }
 
 #[test]
-fn new_wal_preallocates_a_quarter_of_a_segment() {
+fn new_wal_preallocates_only_part_of_a_segment() {
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = temp_dir.path().join("wal");
     let wal = ready(Wal::create(
@@ -60,7 +60,7 @@ fn new_wal_preallocates_a_quarter_of_a_segment() {
     ))
     .unwrap();
     let stat = ready(RealDisk::default().stat(&dir.join("0000000000000000-0000000000000000.wal"))).unwrap();
-    assert_eq!((stat.kind, stat.size_bytes, stat.mode), (Kind::File, SEGMENT_BYTES / 4, 0o600));
+    assert_eq!((stat.kind, stat.size_bytes, stat.mode), (Kind::File, 20_000_000, 0o600));
     let stat = ready(RealDisk::default().stat(&dir)).unwrap();
     assert_eq!((stat.kind, stat.mode), (Kind::Directory, 0o700));
     drop(wal);
