@@ -34,6 +34,17 @@ use crate::read_index::{read_barrier, try_read_barrier};
 use crate::request::caller::{Administrator, Caller, CheckedWatch, Principal};
 use crate::stats::refusals;
 
+/// Each further attempt needs another change to users or roles within microseconds.
+const CHECK_ATTEMPTS_MAX: u32 = 8;
+
+/// The outcome of a permission check for an authenticated caller.
+struct Checked {
+    info: AuthInfo,
+    /// The revision of the users and roles that decided.
+    auth_revision: u64,
+    result: Result<(), Denial>,
+}
+
 /// Authorization for a read. It is invalidated when users or roles change.
 #[derive(Debug)]
 #[must_use = "the permit must be rechecked before responding"]
@@ -160,9 +171,8 @@ impl<'a, B: Backend> Authorizer<'a, B> {
         if matches!(caller.principal, Principal::Member) || !self.member.store().is_auth_enabled() {
             return Ok(Permit { revision: 0 });
         }
-        let info = self.identify(caller).await.map_err(rejection_status)?;
-        let view = self.member.store().view();
-        if let Err(denial) = permit::check(&view, &info, action) {
+        let Checked { info, auth_revision, result } = self.check(caller, action).await.map_err(rejection_status)?;
+        if let Err(denial) = result {
             let status = rejection_status(self.on_denial(caller, &info, &denial));
             if let (Some(log), Action::Administer) = (self.member.audit_log().get(), action) {
                 let call = Box::new((info.username, Call::new(refusals::method_name(caller.request_type), None)));
@@ -172,16 +182,32 @@ impl<'a, B: Backend> Authorizer<'a, B> {
         }
         let revision = match action {
             Action::Range(_) | Action::ReadTxn(_) => info.revision,
-            _ => view.auth().revision(),
+            _ => auth_revision,
         };
         Ok(Permit { revision })
     }
 
     /// Like [`Self::permit`], but does not log a denial.
     pub(crate) async fn is_permitted(&self, caller: &Caller, action: Action<'_>) -> bool {
-        let store = self.member.store();
-        !store.is_auth_enabled()
-            || self.identify(caller).await.is_ok_and(|info| permit::check(&store.view(), &info, action).is_ok())
+        !self.member.store().is_auth_enabled()
+            || self.check(caller, action).await.is_ok_and(|checked| checked.result.is_ok())
+    }
+
+    /// Authenticates the caller, and then checks its permission. Apply runs on another thread, and can change users or
+    /// roles between the two steps. The identity would then be rejected as outdated, so both steps are repeated.
+    async fn check(&self, caller: &Caller, action: Action<'_>) -> Result<Checked, Rejected> {
+        let mut attempts_left = CHECK_ATTEMPTS_MAX;
+        loop {
+            attempts_left -= 1;
+            let revision_before = self.member.store().auth().revision();
+            let info = self.identify(caller).await?;
+            let view = self.member.store().view();
+            let auth_revision = view.auth().revision();
+            if auth_revision == revision_before || attempts_left == 0 {
+                let result = permit::check(&view, &info, action);
+                return Ok(Checked { info, auth_revision, result });
+            }
+        }
     }
 
     /// With authentication on, waits until this member has applied every acknowledged change to users and roles. That
@@ -263,11 +289,8 @@ impl<'a, B: Backend> Authorizer<'a, B> {
         }
         let key = if watch.key.is_empty() { b"\0" } else { &watch.key[..] };
         let action = Action::Watch { key, range_end: &watch.range_end };
-        let result = match self.identify(caller).await {
-            Ok(info) => {
-                let result = permit::check(&self.member.store().view(), &info, action);
-                result.map_err(|denial| self.on_denial(caller, &info, &denial))
-            }
+        let result = match self.check(caller, action).await {
+            Ok(Checked { info, result, .. }) => result.map_err(|denial| self.on_denial(caller, &info, &denial)),
             Err(reason) => Err(reason),
         };
         CheckedWatch(result.map(|()| watch))
