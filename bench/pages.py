@@ -49,6 +49,7 @@ KUBERNETES = [
     "pod write p99, ms",
     "commit-to-watcher p99, ms",
     "servers, cores busy",
+    "generator, cores busy",
     "peak anonymous memory, MB",
     "store after the preload, MB",
     "list in pages of 500, s",
@@ -97,10 +98,13 @@ SICK_FAULTS = {
     ("isolated", "follower"): "A follower is cut off",
 }
 FEW_PODS = ("few-pods", "kubernetes load")
+FIXED_RATE = ("fixed-rate", "cluster fixed rate")
 HEADLINES = {
-    "Kubernetes load of 5,000 nodes with few pods: pod write p50, ms": (*FEW_PODS, "pod write p50, ms"),
-    "p99 of those writes, with a compaction every 15 s, ms": (*FEW_PODS, "pod write p99, ms"),
-    "Store with its 30,000 compressible pods, MB": (*FEW_PODS, "store after the preload, MB"),
+    "Put p50 at 10,000 requests per second, three members, ms": (*FIXED_RATE, "put p50 ms"),
+    "Put p99 at that rate, ms": (*FIXED_RATE, "put p99 ms"),
+    "CPU of an idle member of three, % of a core": ("quiet", "cluster idle", "% of a core, per member"),
+    "Written to disk at five puts per second, KiB/s": ("quiet", "light load", "written, KiB/s"),
+    "Store with 30,000 compressible pods, MB": (*FEW_PODS, "store after the preload, MB"),
 } | {label: source for label, source in SCENARIOS.items() if not re.search("one client|before|download|CPU", label)}
 
 
