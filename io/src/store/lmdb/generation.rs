@@ -306,9 +306,8 @@ impl Generation {
             return Ok(true);
         }
         let path = self.directory.join("data.mdb");
-        match disk::allocate(&self.file, target_length).map_err(Fault::disk("grow", &path)) {
+        match self.allocate(used + headroom).map_err(Fault::disk("grow", &path)) {
             Ok(()) => {
-                self.reserved.store(target_length, Ordering::Relaxed);
                 self.put_floor.store(self.minimum_reserve(), Ordering::Relaxed);
             }
             Err(fault) if fault.is_no_space() => {
@@ -357,10 +356,14 @@ impl Generation {
         if needed <= self.reserved.load(Ordering::Relaxed) {
             return Ok(());
         }
+        self.allocate(needed)
+    }
+
+    /// Extends the file to the next growth step, or only to `needed` if the disk has no space for the whole step.
+    fn allocate(&self, needed: u64) -> std::io::Result<()> {
         let rounded = needed.next_multiple_of(self.reserve.growth_step());
         let allocated = match disk::allocate(&self.file, rounded) {
             Ok(()) => rounded,
-            // The exact amount may still fit.
             Err(_) => disk::allocate(&self.file, needed).map(|()| needed)?,
         };
         self.reserved.store(allocated, Ordering::Relaxed);

@@ -225,18 +225,32 @@ async fn new_member_serves_a_light_load_while_another_program_fills_its_disk() {
 }
 
 #[tokio::test]
-async fn full_store_is_reclaimed_before_the_reserves_have_grown() {
+async fn small_store_resumes_after_a_compaction() {
     let directory = tempfile::tempdir().unwrap();
     let Some(mut node) = Node::new(directory.path(), "a", DISK_MEBIBYTES) else { return eprintln!("{SKIPPED}") };
     node.spawn();
     node.wait_until_writable().await;
     node.disk.fill();
-    node.disk.free(30 * MEBIBYTE);
-    let written = node.put_until_refused(|number| format!("k/{number}"), i64::MAX).await;
+    node.disk.free(40 * MEBIBYTE);
+    // Each compaction commits the store. Otherwise the WAL could take all of the free space before the store grows.
+    let written = node.put_until_refused(|number| format!("k/{number}"), 1).await;
     assert_eq!(node.count(false).await, written);
     node.disk.fill();
     node.delete_and_compact().await;
     node.wait_until_writable().await;
+}
+
+#[tokio::test]
+async fn store_that_could_never_grow_resumes_after_a_defrag() {
+    let directory = tempfile::tempdir().unwrap();
+    let Some(mut node) = Node::new(directory.path(), "a", DISK_MEBIBYTES) else { return eprintln!("{SKIPPED}") };
+    node.spawn();
+    node.wait_until_writable().await;
+    compact(&node.channel, true).await.unwrap();
+    node.disk.fill();
+    let written = node.put_until_refused(|number| format!("k/{number}"), 1).await;
+    assert_eq!(node.count(false).await, written);
+    node.delete_and_compact().await;
     MaintenanceClient::new(node.channel.clone()).defragment(pb::DefragmentRequest {}).await.unwrap();
     assert!(node.status().await.db_size < MEBIBYTE.cast_signed());
     node.wait_until_writable().await;
