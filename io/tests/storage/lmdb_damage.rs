@@ -152,6 +152,29 @@ fn file_that_passes_the_page_checks_is_safe_to_read_and_write() {
     assert!(refused > 10 && accepted > 10, "{refused} refused, {accepted} accepted");
 }
 
+/// LMDB would copy 65 kB of such a page into a buffer of 4 kB.
+#[test]
+fn commit_copies_only_pages_that_a_start_has_checked() {
+    let (bytes, directory) = (sample(), tempfile::tempdir().unwrap());
+    let (path, mut refused) = (directory.path().join("data.mdb"), 0);
+    let mut batch = Batch { applied: Applied { index: Index(8), term: Term(1) }, ..Batch::default() };
+    let kv = KeyValue { key: "k".into(), modified: 8, ..KeyValue::default() };
+    batch.push_row(Row { revision: Revision::new(8, 0), change: Change::Put(kv) });
+    batch.tables.insert((Bucket::Cluster, "clusterVersion".into()), Some("3.8.0".into()));
+    for page in 2..bytes.len() / PAGE_BYTES {
+        let mut corrupted = bytes.clone();
+        corrupted[page * PAGE_BYTES + 12..][..2].copy_from_slice(&0xff00_u16.to_ne_bytes());
+        fs::write(&path, corrupted).unwrap();
+        if PageFile::open(&path).and_then(PageFile::check_rewritten_pages).is_err() {
+            refused += 1;
+            continue;
+        }
+        let lmdb = Lmdb::open_on(RealDisk { skips_fsync: true }, directory.path()).unwrap();
+        ready(lmdb.commit(&batch)).unwrap();
+    }
+    assert!(refused > 0);
+}
+
 #[test]
 fn lock_file_is_fully_allocated() {
     use std::os::unix::fs::MetadataExt as _;

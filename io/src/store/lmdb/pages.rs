@@ -25,6 +25,8 @@ const BIG_DATA: u16 = 0x01;
 const SUB_DATABASE: u16 = 0x02;
 /// The depth of LMDB's cursor stack.
 const DEPTH_MAX: u16 = 32;
+/// A key that sorts after every revision, and so belongs to the last leaf of the history.
+const AFTER_ALL_REVISIONS: &[u8] = &[0xff];
 
 /// What a walk encounters, in key order.
 #[derive(Debug)]
@@ -137,6 +139,18 @@ impl PageFile {
         Self { prefix: prefix.to_vec(), ..self }.check_table(Bucket::Key)
     }
 
+    /// Checks the pages that ordinary commits rewrite: the free list, the small tables, and the end of the history.
+    /// LMDB copies such a page to the heap by the offsets in its header, so a corrupt one can overwrite other memory.
+    ///
+    /// # Errors
+    /// The first unreadable page.
+    pub fn check_rewritten_pages(mut self) -> Result<(), Fault> {
+        let mut small_tables = Bucket::ALL.into_iter().filter(|bucket| *bucket != Bucket::Key);
+        small_tables.try_for_each(|bucket| self.check_table(bucket))?;
+        self.check_free_list()?;
+        self.check_history(AFTER_ALL_REVISIONS)
+    }
+
     fn check_table(&mut self, bucket: Bucket) -> Result<(), Fault> {
         let path = self.path.clone();
         self.walk(bucket, &mut |found| match found {
@@ -159,7 +173,7 @@ impl PageFile {
         Ok(())
     }
 
-    /// Checks that LMDB can write without overwriting rows. All tables must have been walked.
+    /// Checks that LMDB can write without overwriting rows of the tables that have been walked.
     ///
     /// # Errors
     /// The list of free pages is unreadable, or has a page that is in use.

@@ -89,14 +89,18 @@ pub(super) fn entropy() -> Result<Entropy, Failure> {
 }
 
 /// A store that is marked corrupt may crash LMDB, so its pages are checked before it is mapped. So are those of any
-/// store in a program without the crash handler, which would write no marker and crash again at each start.
+/// store in a program without the crash handler, which would write no marker and crash again at each start. In any
+/// other store, only the pages that commits rewrite are checked, because a large store would take too long.
 pub(super) fn open_store(disk: RealDisk, data: &Data, directory: &Path) -> Result<Lmdb, Fault> {
     let file = directory.join("data.mdb");
     // A crash during the first start can leave an empty file.
-    let is_unguarded = !store_crash::is_installed() && file.metadata().is_ok_and(|metadata| 0 < metadata.len());
+    let has_pages = file.metadata().is_ok_and(|metadata| 0 < metadata.len());
+    let is_unguarded = has_pages && !store_crash::is_installed();
     if is_unguarded || data.paths.corruption_marker().exists() && file.exists() {
         let mut pages = PageFile::open(&file)?;
         pages.check_tables().and_then(|()| pages.check_free_list())?;
+    } else if has_pages {
+        PageFile::open(&file)?.check_rewritten_pages()?;
     }
     Lmdb::open_with_reserve(disk, directory, data.store_reserve)
 }

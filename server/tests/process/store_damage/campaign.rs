@@ -20,6 +20,8 @@ use crate::member::TestDir;
 const PAGE_BYTES: usize = 4096;
 const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
 const CRASH_LINE: &str = "the storage engine crashed";
+/// Corrupts the header of a page that the first commit copies.
+const HEAP_OVERFLOW_SEED: u64 = 505;
 
 fn seeds(default_count: u64) -> std::ops::Range<u64> {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
@@ -102,7 +104,7 @@ async fn random_damage_to_a_single_member_is_never_served() {
     member.wait();
     copy_dir(&test_dir.data_dir(), &pristine);
     let mut outcomes = BTreeMap::<&str, usize>::new();
-    for seed in seeds(12) {
+    for seed in seeds(12).chain([HEAP_OVERFLOW_SEED]) {
         copy_dir(&pristine, &test_dir.data_dir());
         std::fs::write(directory.path().join("log"), "").unwrap();
         let mut running = if hits_running_member(seed) { Some(test_dir.start().await.0) } else { None };
