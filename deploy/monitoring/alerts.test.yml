@@ -366,6 +366,89 @@ tests:
               next_step: Follow the hint in the fatal entries of its server log, or the next start may fail too.
       - {alertname: DetcdStartsFailed, eval_time: 100m}
 
+  - name: snapshots that keep failing, ignoring one retry
+    interval: 1m
+    input_series:
+      - series: etcd_network_snapshot_send_failures{job="detcd", instance="a", To="b1"}
+        values: _x4 1+1x9 10x50
+      - series: etcd_network_snapshot_send_failures{job="detcd", instance="a", To="c2"}
+        values: _x4 1x5 2x54
+    alert_rule_test:
+      - {alertname: DetcdSnapshotsFail, eval_time: 8m}
+      - alertname: DetcdSnapshotsFail
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: detcd, To: b1, severity: warning}
+            exp_annotations:
+              summary: The leader of detcd repeatedly fails to send a snapshot to member b1.
+              cause: The member's disk is full, or its link stalls or cuts long transfers. It cannot catch up.
+              next_step: Read the error in the server logs of the leader and the member, and check the member's free space.
+      - {alertname: DetcdSnapshotsFail, eval_time: 50m}
+
+  - name: a snapshot every ten minutes, ignoring two in an hour
+    interval: 1m
+    input_series:
+      - series: etcd_network_snapshot_send_success{job="detcd", instance="a", To="b1"}
+        values: 1x9 2x9 3x9 4x9 5x80
+      - series: etcd_network_snapshot_send_success{job="detcd", instance="a", To="c2"}
+        values: 1x9 2x9 3x100
+    alert_rule_test:
+      - {alertname: DetcdSnapshotsRepeat, eval_time: 25m}
+      - alertname: DetcdSnapshotsRepeat
+        eval_time: 45m
+        exp_alerts:
+          - exp_labels: {job: detcd, To: b1, severity: warning}
+            exp_annotations:
+              summary: Member b1 of detcd keeps needing snapshots.
+              cause: It falls behind again while it installs one, or it exits before it has finished.
+              next_step: Read its server log. If it is only slow, raise --snapshot-catchup-entries and --max-wals on all members.
+      - {alertname: DetcdSnapshotsRepeat, eval_time: 100m}
+
+  - name: a slow start for an hour, ignoring a fast one
+    interval: 1m
+    input_series:
+      - series: etcd_bootstrap_ready_seconds{job="detcd", instance="a"}
+        values: 2x69 stale _x2 130x80
+      - series: etcd_bootstrap_ready_seconds{job="detcd", instance="b"}
+        values: 2x69 40x83
+    alert_rule_test:
+      - {alertname: DetcdSlowStart, eval_time: 65m}
+      - alertname: DetcdSlowStart
+        eval_time: 75m
+        exp_alerts:
+          - exp_labels: {job: detcd, instance: a, severity: warning}
+            exp_annotations:
+              summary: a took more than a minute to start.
+              cause: It waited for a quorum, imported or repaired its store, or read a large store from a slow disk.
+              next_step: Find the longest gap in its server log before `ready to serve client requests`. Give startup probes more time than that.
+      - {alertname: DetcdSlowStart, eval_time: 140m}
+
+  - name: each start on an unsupported architecture for an hour
+    interval: 1m
+    input_series:
+      - series: etcd_unsupported_arch_runs_total{job="detcd", instance="a"}
+        values: 1x79 2x10
+      - series: etcd_unsupported_arch_runs_total{job="detcd", instance="b"}
+        values: 0x90
+    alert_rule_test:
+      - alertname: DetcdUnsupportedArchitecture
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {job: detcd, instance: a, severity: warning}
+            exp_annotations:
+              summary: a has started on an unsupported architecture.
+              cause: ETCD_UNSUPPORTED_ARCH lets it run on a CPU on which it is not tested.
+              next_step: Move the member to amd64 or arm64, and keep backups until then.
+      - {alertname: DetcdUnsupportedArchitecture, eval_time: 70m}
+      - alertname: DetcdUnsupportedArchitecture
+        eval_time: 85m
+        exp_alerts:
+          - exp_labels: {job: detcd, instance: a, severity: warning}
+            exp_annotations:
+              summary: a has started on an unsupported architecture.
+              cause: ETCD_UNSUPPORTED_ARCH lets it run on a CPU on which it is not tested.
+              next_step: Move the member to amd64 or arm64, and keep backups until then.
+
   - name: certificate with 13 days left until renewed, ignoring one with 15 days
     interval: 1m
     input_series:

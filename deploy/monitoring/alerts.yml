@@ -55,6 +55,25 @@ groups:
           cause: Its disk or network cannot keep up, or it is receiving a large snapshot.
           next_step: Run `detcdctl endpoint status --cluster` twice. Replace the member if its lag is growing.
 
+      # The sender counts these. Its series appears with the first transfer, so increase() sees only the later ones.
+      - alert: DetcdSnapshotsFail
+        expr: round(sum by (job, To) (increase(etcd_network_snapshot_send_failures{job=~".*etcd.*"}[30m]))) >= 2
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The leader of {{ $labels.job }} repeatedly fails to send a snapshot to member {{ $labels.To }}."
+          cause: The member's disk is full, or its link stalls or cuts long transfers. It cannot catch up.
+          next_step: Read the error in the server logs of the leader and the member, and check the member's free space.
+
+      - alert: DetcdSnapshotsRepeat
+        expr: round(sum by (job, To) (increase(etcd_network_snapshot_send_success{job=~".*etcd.*"}[1h]))) >= 3
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Member {{ $labels.To }} of {{ $labels.job }} keeps needing snapshots."
+          cause: It falls behind again while it installs one, or it exits before it has finished.
+          next_step: Read its server log. If it is only slow, raise --snapshot-catchup-entries and --max-wals on all members.
+
       # A crash-looping member is never down long enough to trigger DetcdMemberDown.
       - alert: DetcdRestartsOften
         expr: changes(process_start_time_seconds{job=~".*etcd.*"}[30m]) > 3
@@ -194,6 +213,26 @@ groups:
           summary: "{{ $labels.instance }} is running again after failed starts."
           cause: A port was in use, its data directory failed a startup check, or the cluster rejected it.
           next_step: Follow the hint in the fatal entries of its server log, or the next start may fail too.
+
+      # The gauge keeps its value until the next start, so the second line ends the alert after an hour.
+      - alert: DetcdSlowStart
+        expr: etcd_bootstrap_ready_seconds{job=~".*etcd.*"} > 60
+          unless etcd_bootstrap_ready_seconds == last_over_time(etcd_bootstrap_ready_seconds[1d] offset 1h)
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} took more than a minute to start."
+          cause: It waited for a quorum, imported or repaired its store, or read a large store from a slow disk.
+          next_step: Find the longest gap in its server log before `ready to serve client requests`. Give startup probes more time than that.
+
+      # The counter stays with the data directory, also after a move to a supported machine.
+      - alert: DetcdUnsupportedArchitecture
+        expr: etcd_unsupported_arch_runs_total{job=~".*etcd.*"} > 0
+          unless etcd_unsupported_arch_runs_total == last_over_time(etcd_unsupported_arch_runs_total[1d] offset 1h)
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has started on an unsupported architecture."
+          cause: ETCD_UNSUPPORTED_ARCH lets it run on a CPU on which it is not tested.
+          next_step: Move the member to amd64 or arm64, and keep backups until then.
 
       - alert: DetcdDiskFull
         expr: max by (job, instance) (etcd_disk_full{job=~".*etcd.*"}) > 0

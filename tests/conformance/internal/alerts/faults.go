@@ -41,6 +41,8 @@ var faults = []fault{
 		etcdAlerts:  []string{"etcdHighFsyncDurations", "etcdHighCommitDurations", "etcdGRPCRequestsSlow"},
 	},
 	{name: "lagging-member", clusters: mixedClusters, inject: stallDisk, detcdAlerts: []string{"DetcdMemberLags"}},
+	{name: "snapshots-fail", clusters: []string{"ddd"}, flags: shortRaftLog, inject: cutSnapshots, detcdAlerts: []string{"DetcdSnapshotsFail"}},
+	{name: "snapshots-repeat", clusters: []string{"ddd"}, flags: shortRaftLog, inject: repeatSnapshots, detcdAlerts: []string{"DetcdSnapshotsRepeat"}},
 	{name: "sick-member", clusters: []string{"ddd"}, inject: stallDisk, detcdAlerts: []string{"DetcdMemberSick"}},
 	{name: "overload", clusters: singleDetcd, inject: floodWithLists, detcdAlerts: []string{"DetcdOverloaded"}},
 	{name: "slow-network", clusters: []string{"dde"}, inject: slowNetwork, etcdAlerts: []string{"etcdMemberCommunicationSlow"}},
@@ -75,6 +77,8 @@ var faults = []fault{
 	{name: "crashes", clusters: []string{"d", "e"}, inject: crashLoop, detcdAlerts: []string{"DetcdRestartsOften"}},
 	{name: "start-without-log", clusters: singleDetcd, inject: failStart(hideWAL), detcdAlerts: []string{"DetcdStartsFailed"}},
 	{name: "start-without-port", clusters: singleDetcd, inject: failStart(occupyPeerPort), detcdAlerts: []string{"DetcdStartsFailed"}},
+	{name: "slow-start", clusters: []string{"ddd"}, inject: startWithoutQuorum, detcdAlerts: []string{"DetcdSlowStart"}},
+	{name: "architecture", clusters: singleDetcd, inject: recordUnsupportedStart, detcdAlerts: []string{"DetcdUnsupportedArchitecture"}},
 	{name: "certificate-ends", clusters: singleDetcd, inject: expiringCertificate, detcdAlerts: []string{"DetcdCertificateEndsSoon"}},
 	{name: "certificate-damaged", clusters: singleDetcd, inject: truncateKey, detcdAlerts: []string{"DetcdCertificateUnusable"}},
 }

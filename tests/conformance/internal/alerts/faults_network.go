@@ -10,6 +10,7 @@ import (
 	"slices"
 	"time"
 
+	"detcd.io/conformance/internal/ensemble"
 	"detcd.io/conformance/internal/process"
 )
 
@@ -17,7 +18,14 @@ const latency = 300 * time.Millisecond
 
 // slowNetwork puts one of the target's peers behind a relay that adds latency.
 func slowNetwork(ctx context.Context, s *testEnv) error {
-	peer := s.Members[1]
+	if err := moveBehindRelay(ctx, s.Members[1], relay); err != nil {
+		return err
+	}
+	return s.Members[1].Restart()
+}
+
+// moveBehindRelay kills a member and gives it a new peer port. Each connection to the old port goes to relay.
+func moveBehindRelay(ctx context.Context, peer *ensemble.Member, relay func(downstream net.Conn, to string)) error {
 	backend, err := process.Ports(1)
 	if err != nil {
 		return err
@@ -38,7 +46,7 @@ func slowNetwork(ctx context.Context, s *testEnv) error {
 		}
 	}()
 	peer.Flags = slices.Concat(peer.Flags, []string{"--listen-peer-urls", "https://" + backend[0]})
-	return peer.Restart()
+	return nil
 }
 
 func relay(downstream net.Conn, to string) {

@@ -105,6 +105,31 @@ func occupyPeerPort(member *ensemble.Member) (func() error, error) {
 	return listener.Close, nil
 }
 
+// startWithoutQuorum lets the target wait for its peers for over a minute.
+func startWithoutQuorum(ctx context.Context, s *testEnv) error {
+	for _, member := range s.Members {
+		member.Kill()
+	}
+	if err := s.target.Launch(); err != nil {
+		return err
+	}
+	select {
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-time.After(62 * time.Second):
+		return s.Members[1].Restart()
+	}
+}
+
+// recordUnsupportedStart writes the counter that such a start leaves, because this machine is a supported one.
+func recordUnsupportedStart(_ context.Context, s *testEnv) error {
+	s.target.Kill()
+	if err := os.WriteFile(s.target.DataDir()+".boot.json", []byte(`{"unsupported_arch_runs":1}`), 0o600); err != nil {
+		return err
+	}
+	return s.target.Restart()
+}
+
 // backUpTo restarts the target with a backup to dir, by default beside its data directory.
 func backUpTo(dir string) func(context.Context, *testEnv) error {
 	return func(_ context.Context, s *testEnv) error {
