@@ -59,7 +59,11 @@ func (s *testEnv) delaySyncs(delay time.Duration) error {
 }
 
 // fillDisk restarts the target under strace, which fails the allocation of the next WAL segment with ENOSPC.
-func fillDisk(_ context.Context, s *testEnv) error {
+func fillDisk(ctx context.Context, s *testEnv) error {
+	// A smaller WAL needs no second segment yet.
+	if err := s.putMegabytes(ctx, "large/", 25); err != nil {
+		return err
+	}
 	dir, err := filepath.EvalSymlinks(s.target.DataDir())
 	if err != nil {
 		return err
