@@ -89,6 +89,7 @@ KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2
   second-opinion kills full-disks model-larger start-times explore programs bench-raft bench-sick
 .PHONY: release release-test release-check deny portable-test macos-check test-quick check-extras mutants-scripted memory-limit-test
 .PHONY: docs pictures campaign campaign-test mutants-sample soak soak-mutants twin sim-twin command-reference
+.PHONY: kubernetes-tests antithesis
 
 help:
 	@awk -F ':.*## ' '/^##@ / { printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } /^[a-z-]+:.*## / { printf "  %-18s %s\n", $$1, $$2 }' Makefile
@@ -255,6 +256,12 @@ robustness: build-failpoints ## Run etcd's robustness suite until RUNS scenarios
 
 upstream-tests: build-failpoints ## Run etcd's own e2e tests (ONLY: a regular expression; PROXY=1: through grpc-proxy; needs unshare and ip)
 	cd tests/conformance && go run ./cmd/drill upstream -detcd $(WITH_FAILPOINTS)/detcd $(if $(filter 1,$(PROXY)),-proxy) $(if $(ONLY),-only '$(ONLY)')
+
+kubernetes-tests: build ## Run Kubernetes' storage and CRD tests against etcd, then detcd (ONLY: packages; ARGS)
+	cd tests/conformance && go run ./cmd/drill kubernetes -detcd $(RELEASE)/detcd -only '$(value ONLY)' $(ARGS)
+
+antithesis: build ## Run etcd's Antithesis workload under the soak test's faults for MINUTES (SEED, ONLY, CONTROL, ARGS; needs root)
+	cd tests/conformance && go run ./cmd/drill antithesis -detcd $(RELEASE)/detcd -seed $(SEED) -duration $(MINUTES)m -only '$(ONLY)' $(if $(filter-out 0,$(CONTROL)),-control) $(ARGS)
 
 clients: build ## Test clients in other languages, with TLS and RBAC (CLIENTS)
 	cd tests/conformance && go build -o bin/etcdctl go.etcd.io/etcd/etcdctl/v3

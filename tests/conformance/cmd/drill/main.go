@@ -1,5 +1,5 @@
 // Command drill runs operational scenarios against real members: upgrades, faults that must raise alerts, and
-// memory-intensive requests. It also runs etcd's own tests.
+// memory-intensive requests. It also runs the tests of etcd and of Kubernetes.
 //
 // It runs in tests/conformance, and builds the real etcd into bin/.
 package main
@@ -43,6 +43,8 @@ var drills = map[string]drill{
 	"twin":       twinDrill,
 	"upstream":   upstreamDrill,
 	"robustness": robustnessDrill,
+	"kubernetes": kubernetesDrill,
+	"antithesis": antithesisDrill,
 }
 
 func main() {
@@ -54,7 +56,7 @@ func main() {
 		return
 	}
 	if len(os.Args) < 2 || drills[os.Args[1]] == nil {
-		fmt.Fprintln(os.Stderr, "usage: drill upgrade|alerts|backup|leases|locks|memory|overload|preflight|proxy|recipes|sick|soak|twin|upstream|robustness -detcd PATH [-only NAME] [-keep]")
+		fmt.Fprintln(os.Stderr, "usage: drill upgrade|alerts|backup|leases|locks|memory|overload|preflight|proxy|recipes|sick|soak|twin|upstream|robustness|kubernetes|antithesis -detcd PATH [-only NAME] [-keep]")
 		os.Exit(2)
 	}
 	if err := run(os.Args[1], os.Args[2:]); err != nil {
@@ -84,11 +86,16 @@ func run(name string, args []string) (err error) {
 	if cfg.etcd, err = buildEtcd(ctx, ".", "etcd"); err != nil {
 		return err
 	}
-	// This follows the build, which may need the network.
-	if name == "soak" && os.Geteuid() != 0 {
-		return errors.New("the soak test needs root, for its loop devices")
+	if name == "antithesis" {
+		if _, err := buildAntithesis(ctx); err != nil {
+			return err
+		}
 	}
-	if name == "soak" {
+	// This follows the builds, which may need the network.
+	if name == "soak" || name == "antithesis" {
+		if os.Geteuid() != 0 {
+			return fmt.Errorf("the %s test needs root, for its loop devices", name)
+		}
 		if err := machine.Isolate(); err != nil {
 			return err
 		}

@@ -18,6 +18,8 @@ type login int
 const (
 	byCertificate login = iota
 	byPassword
+	// Without TLS, too.
+	anonymously
 )
 
 type client struct {
@@ -54,6 +56,9 @@ func (r *run) dial(user string, login login, urls []string, interceptors ...grpc
 		Context: r.ctx, Endpoints: urls, Logger: zap.NewNop(),
 		DialOptions: []grpc.DialOption{grpc.WithConnectParams(reconnect), grpc.WithChainStreamInterceptor(interceptors...)},
 		DialTimeout: 10 * time.Second, DialKeepAliveTime: 10 * time.Second, DialKeepAliveTimeout: 3 * time.Second,
+	}
+	if login == anonymously {
+		return clientv3.New(config)
 	}
 	commonName := user
 	if login == byPassword {

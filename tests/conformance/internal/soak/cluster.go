@@ -62,8 +62,10 @@ func (r *run) startCluster() (err error) {
 
 func (r *run) servers() []*server { return slices.Concat(r.members, []*server{r.proxy}) }
 
-func (r *run) startServer(s *server) (err error) {
-	binary, dir, volumeMiB := r.Detcd, filepath.Join(r.dir, s.name), 400
+func (r *run) volumeDir(s *server) string { return filepath.Join(r.dir, s.name, "data") }
+
+func (r *run) startServer(s *server) error {
+	binary, volumeMiB := r.Detcd, 400
 	if r.isMixed() && (s == r.members[1] || s == r.members[2]) {
 		// They may not adapt to a small volume.
 		binary, s.isCurrent, volumeMiB = r.Previous, false, 2048
@@ -71,7 +73,21 @@ func (r *run) startServer(s *server) (err error) {
 			binary = r.Etcd
 		}
 	}
-	if s.volume, err = machine.NewVolume(filepath.Join(dir, "data"), volumeMiB); err != nil {
+	flags := r.memberFlags(s, binary == r.Etcd)
+	if s == r.proxy {
+		flags = r.proxyFlags()
+	}
+	if err := r.startMachine(s, binary, volumeMiB, flags); err != nil {
+		return err
+	}
+	r.watchMemory(s)
+	return nil
+}
+
+// startMachine gives a server its volume, clock and network, starts it, and supervises it.
+func (r *run) startMachine(s *server, binary string, volumeMiB int, flags []string) (err error) {
+	dir := filepath.Join(r.dir, s.name)
+	if s.volume, err = machine.NewVolume(r.volumeDir(s), volumeMiB); err != nil {
 		return err
 	}
 	s.process = process.New(s.name, binary, dir)
@@ -81,10 +97,6 @@ func (r *run) startServer(s *server) (err error) {
 		_ = errors.Join(os.WriteFile(filepath.Join(dir, "metrics.txt"), []byte(metrics), 0o600), s.volume.Unmount())
 	})
 	s.process.Place, s.process.Authority = &process.Place{Name: s.name, Client: s.address() + ":2379"}, r.authority
-	flags := r.memberFlags(s, binary == r.Etcd)
-	if s == r.proxy {
-		flags = r.proxyFlags()
-	}
 	s.process.Words = func(*process.Member, []string) ([]string, error) { return flags, nil }
 	if s.clock, err = machine.NewClock(dir); err != nil {
 		return err
@@ -98,16 +110,13 @@ func (r *run) startServer(s *server) (err error) {
 		return err
 	}
 	r.supervise(s)
-	r.watchMemory(s)
 	return nil
 }
 
 // memberFlags shortens all intervals, so that each round has snapshots, purges, scrubs and uploads.
 func (r *run) memberFlags(s *server, isEtcd bool) []string {
-	flags := slices.Concat(r.authority.Flags(), r.authority.PeerFlags(), []string{
-		"--name", s.name, "--data-dir", s.volume.Dir, "--bcrypt-cost=4", "--watch-progress-notify-interval=1s",
-		"--listen-client-urls", s.clientURL(), "--advertise-client-urls", s.clientURL(),
-		"--listen-peer-urls", s.peerURL(), "--initial-advertise-peer-urls", s.peerURL(),
+	flags := slices.Concat(r.authority.Flags(), r.authority.PeerFlags(), s.addressFlags(r.volumeDir(s)), []string{
+		"--bcrypt-cost=4", "--watch-progress-notify-interval=1s",
 		"--snapshot-count=1000", "--snapshot-catchup-entries=500", "--max-wals=2",
 	})
 	var peers []string

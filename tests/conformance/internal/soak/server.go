@@ -17,7 +17,10 @@ type server struct {
 	name string
 	host int
 	// isCurrent is false for etcd and the previous detcd.
-	isCurrent bool
+	isCurrent   bool
+	isPlaintext bool
+	// isRetired keeps the supervisor from starting it again.
+	isRetired bool
 	volume    machine.Volume
 	disk      slow.Disk
 	clock     machine.Clock
@@ -40,8 +43,31 @@ type server struct {
 
 func (s *server) String() string    { return s.name }
 func (s *server) address() string   { return machine.Address(s.host).String() }
-func (s *server) clientURL() string { return "https://" + s.address() + ":2379" }
-func (s *server) peerURL() string   { return "https://" + s.address() + ":2380" }
+func (s *server) clientURL() string { return s.scheme() + s.address() + ":2379" }
+func (s *server) peerURL() string   { return s.scheme() + s.address() + ":2380" }
+
+func (s *server) scheme() string {
+	if s.isPlaintext {
+		return "http://"
+	}
+	return "https://"
+}
+
+func (s *server) addressFlags(dataDir string) []string {
+	return []string{
+		"--name", s.name, "--data-dir", dataDir,
+		"--listen-client-urls", s.clientURL(), "--advertise-client-urls", s.clientURL(),
+		"--listen-peer-urls", s.peerURL(), "--initial-advertise-peer-urls", s.peerURL(),
+	}
+}
+
+// retire kills the server for good.
+func (s *server) retire() {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	s.isRetired = true
+	s.process.Kill()
+}
 
 func (s *server) launch() error {
 	err := s.process.Launch()
@@ -56,6 +82,9 @@ func (r *run) supervise(s *server) {
 	r.repeat(time.Second, time.Second, func(context.Context) {
 		s.mutex.Lock()
 		defer s.mutex.Unlock()
+		if s.isRetired {
+			return
+		}
 		if r.checkExit(s); !s.process.Running() && r.ctx.Err() == nil {
 			r.check(s.launch())
 		}

@@ -95,17 +95,24 @@ func Run(ctx context.Context, options Options, dir string) error {
 		return err
 	}
 	defer timeline.Close()
-	r := &run{
-		Options: options, dir: dir, timeline: io.MultiWriter(timeline, os.Stdout),
-		counts: initialCounts(faults), claims: map[string]bool{},
-	}
-	r.ctx, r.cancel = context.WithCancelCause(ctx)
-	r.history = history.New(r.check)
-	r.log("%+v", options)
+	r := newRun(ctx, options, dir, io.MultiWriter(timeline, os.Stdout), faults)
 	if r.check(r.startCluster()); r.ctx.Err() == nil {
 		r.runRounds(faults)
 	}
-	err = context.Cause(r.ctx)
+	return r.finish()
+}
+
+func newRun(ctx context.Context, options Options, dir string, timeline io.Writer, faults []fault) *run {
+	r := &run{Options: options, dir: dir, timeline: timeline, counts: initialCounts(faults), claims: map[string]bool{}}
+	r.ctx, r.cancel = context.WithCancelCause(ctx)
+	r.history = history.New(r.check)
+	r.log("%+v", options)
+	return r
+}
+
+// finish stops everything, and returns the first violation.
+func (r *run) finish() error {
+	err := context.Cause(r.ctx)
 	r.cancel(nil)
 	r.tasks.Wait()
 	for _, cleanup := range slices.Backward(r.cleanups) {
