@@ -17,9 +17,9 @@ import (
 	"time"
 )
 
-// AntithesisFaults are the faults that etcd's Antithesis workload can run under. The validator needs every member's
+// antithesisFaults are the faults that etcd's Antithesis workload can run under. The validator needs every member's
 // whole WAL, and cannot read the lease checkpoints of a graceful shutdown or a leadership transfer.
-const AntithesisFaults = "kill,pause,power-cut,blackout,partition,lossy-link,delay,slow-disk,slow-disks,frozen-disk,clock"
+const antithesisFaults = "kill,pause,power-cut,blackout,partition,lossy-link,delay,slow-disk,slow-disks,frozen-disk,clock"
 
 const (
 	// The workload runs for 5 to 15 s, so a round's schedule is compressed to that.
@@ -43,10 +43,10 @@ func (a Antithesis) Run(ctx context.Context, options Options, dir string) error 
 	if err != nil {
 		return err
 	}
-	allowed := strings.Split(AntithesisFaults, ",")
+	allowed := strings.Split(antithesisFaults, ",")
 	faults = slices.DeleteFunc(faults, func(f fault) bool { return !slices.Contains(allowed, f.name) })
 	if len(faults) == 0 {
-		return fmt.Errorf("the Antithesis workload runs only under the faults %s", AntithesisFaults)
+		return fmt.Errorf("the Antithesis workload runs only under the faults %s", antithesisFaults)
 	}
 	timeline, err := os.Create(filepath.Join(dir, "timeline.txt"))
 	if err != nil {
@@ -65,7 +65,7 @@ func (a Antithesis) Run(ctx context.Context, options Options, dir string) error 
 
 func (a Antithesis) runRound(r *run, faults []fault) error {
 	schedule := drawSchedule(rand.New(rand.NewPCG(r.Seed, 0)), faults)
-	// As dense as in a soak test.
+	// Fewer faults keep the shorter round as dense as a soak test. Halving their times puts most within the workload.
 	schedule = schedule[:max(2, len(schedule)/antithesisSpeedup)]
 	for i := range schedule {
 		schedule[i].start = antithesisWarmUp + schedule[i].start/antithesisSpeedup/2

@@ -18,7 +18,7 @@ type login int
 const (
 	byCertificate login = iota
 	byPassword
-	// Without TLS, too.
+	// An anonymous client connects without TLS.
 	anonymously
 )
 
