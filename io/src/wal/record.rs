@@ -199,7 +199,7 @@ pub fn is_torn(body: &[u8], offset: u64) -> bool {
 pub fn declared_len(record: &[u8], offset: u64) -> Option<u64> {
     let in_header_sector = (SECTOR_BYTES - offset % SECTOR_BYTES) % SECTOR_BYTES;
     let record = &record[..record.len().min(in_header_sector as usize)];
-    let [TAG_TYPE, ..0x80, TAG_CRC, rest @ ..] = record else { return None };
+    let [TAG_TYPE, 0..=0x7f, TAG_CRC, rest @ ..] = record else { return None };
     let mut rest = rest;
     wire::varint(&mut rest)?;
     let [TAG_DATA, length_field @ ..] = rest else { return None };
