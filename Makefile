@@ -9,6 +9,7 @@ SEEDS ?= 2
 TIME ?= 60
 # Per mutant. `mutants-sample` draws only from single searches.
 SEARCHES ?= 1
+SAMPLE ?= 200
 HOURS ?= 1
 MINUTES ?= 10
 T ?= wal
@@ -89,7 +90,7 @@ KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2
   second-opinion kills full-disks model-larger start-times explore programs bench-raft bench-sick
 .PHONY: release release-test release-check deny portable-test macos-check test-quick check-extras mutants-scripted memory-limit-test
 .PHONY: docs pictures campaign campaign-test mutants-sample soak soak-mutants twin sim-twin command-reference
-.PHONY: kubernetes-tests antithesis
+.PHONY: kubernetes-tests antithesis mutants-random
 
 help:
 	@awk -F ':.*## ' '/^##@ / { printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } /^[a-z-]+:.*## / { printf "  %-18s %s\n", $$1, $$2 }' Makefile
@@ -156,7 +157,7 @@ macos-check: ## Type-check the programs for macOS on arm64 (needs zig, and rustu
 	./tests/macos/check.sh
 
 release-check: ## Lint the release scripts and the GitHub workflow (needs mypy, shellcheck and actionlint)
-	mypy --strict --cache-dir target/mypy sim/campaign.py docs/site bench/*.py deploy/release tests/deploy/command_reference.py tests/deploy/test_release.py tests/deploy/test_kubeadm.py tests/deploy/test_operators.py tests/deploy/test_chart*.py tests/deploy/node/*.py
+	mypy --strict --cache-dir target/mypy sim/campaign.py sim/random_mutants docs/site bench/*.py deploy/release tests/deploy/command_reference.py tests/deploy/test_release.py tests/deploy/test_kubeadm.py tests/deploy/test_operators.py tests/deploy/test_chart*.py tests/deploy/node/*.py
 	mypy --strict --ignore-missing-imports --cache-dir target/mypy tests/clients/python/twin_driver.py
 	shellcheck tests/clients/install.sh deploy/*.sh deploy/release/*.sh deploy/release/debian/p* tests/deny.sh tests/macos/*.sh tests/rustc.sh sim/tests/mutants-sample.sh tests/deploy/node/*.sh
 	actionlint
@@ -199,10 +200,13 @@ mutants-sample: SIM_CFG = --cfg madsim --cfg mutants
 mutants-sample: ## Search for nine injected bugs, chosen by SEED
 	./sim/tests/mutants-sample.sh $(SEED) env $(SIM)
 
+mutants-random: ## Check that the tests kill a SAMPLE of cargo-mutants' mutants; resumes (SEED, JOBS, ONLY; needs cargo-mutants)
+	PYTHONPATH=sim $(SIM_ALLOCATOR) python3 -B -m random_mutants --seed $(SEED) --count $(SAMPLE) --jobs $(JOBS) --only '$(value ONLY)' $(ARGS)
+
 campaign: ## Run fresh seeds, mutants and fuzzers for HOURS in total; resumes (JOBS, ONLY; needs nightly and cargo-fuzz)
 	$(SIM_ALLOCATOR) python3 -B sim/campaign.py --hours $(HOURS) --jobs $(JOBS) --only '$(ONLY)' $(ARGS)
 
-campaign-test: ## Test the campaign's scheduler
+campaign-test: ## Test the campaign's scheduler, and the runner of random mutants
 	PYTHONPATH=sim python3 -B -m unittest discover --buffer sim/tests
 
 mutants-scripted: ## Check that the scripted scenarios detect their injected bugs

@@ -24,7 +24,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 # The relative time of each track. The time of a finished track goes to the others.
-SHARES = {"swarm": 30, "liveness": 10, "kinds": 10, "scenarios": 5, "mutants": 15, "fuzz": 30}
+SHARES = {"swarm": 30, "liveness": 10, "kinds": 10, "scenarios": 5, "mutants": 15, "random-mutants": 15, "fuzz": 30}
 KINDS = ["engine", "cluster", "users", "services", "auto", "server"]
 # The test of each scenario, and the variable for its number of seeds.
 SCENARIOS = {
@@ -36,6 +36,7 @@ SCENARIOS = {
 }
 # The tests that inject their own mutants.
 SCRIPTED = Path(__file__).with_name("scripted-mutants.txt").read_text().split()
+RANDOM_MUTANTS = ["env", "PYTHONPATH=sim", sys.executable, "-B", "-m", "random_mutants"]
 # What the simulator and the fuzzers are built from.
 CODE = ["Cargo.toml", "Cargo.lock", "core", "ctl", "io", "proto", "server", "sim", "fuzz", "tests/src", ":!*.md"]
 SEEDS_PER_JOB = 30
@@ -44,6 +45,8 @@ FIRST_FUZZ_SECONDS = 30
 FUZZ_SECONDS = 300
 # The hardest mutants take about a tenth of this.
 MUTANT_SEEDS_MAX = 6000
+# Each job first times its checks on the unchanged code, so it takes several mutants.
+RANDOM_MUTANTS_PER_JOB = 5
 JOB_TIMEOUT_SECONDS = 1800
 # The time between SIGTERM and SIGKILL.
 KILL_DELAY_SECONDS = 30
@@ -62,6 +65,8 @@ class Job:
     unreached: list[str] | None = None
     is_found: bool = False
     is_failed: bool = False
+    # Whether this job has checked the last of the random mutants.
+    is_last: bool = False
     # A fuzzer's time limit. For other jobs, it is only the scheduler's estimate.
     planned_seconds: int = FIRST_FUZZ_SECONDS
 
@@ -74,6 +79,8 @@ class Job:
         seeds = ["--seed", str(self.seed), "--count", str(SEEDS_PER_JOB)]
         if self.track == "fuzz":
             return ["env", f"FUZZERS={directory / 'fuzzers'}", "fuzz/run.sh", self.name, str(self.planned_seconds)]
+        if self.track == "random-mutants":
+            return [*RANDOM_MUTANTS, "--ledger", str(directory / "random-mutants.jsonl"), "--limit", str(RANDOM_MUTANTS_PER_JOB)]
         if self.name in SCRIPTED:
             return [scenarios, self.name]
         if self.track == "mutants":
@@ -96,6 +103,10 @@ class Job:
             self.count = number(r"number_of_executed_units: (\d+)")
             self.is_failed = status != 0 or self.count == 0
             self.count = max(0, self.count - number(r"^#(\d+)\s+INITED"))
+        elif self.track == "random-mutants":
+            self.count = len(re.findall(r"^(?:killed_by_\w+|survived): ", output, re.MULTILINE))
+            self.is_failed = status != 0 or "left to check" not in output
+            self.is_last = "- 0 left to check" in output
         elif self.track == "mutants" and self.name not in SCRIPTED:
             self.count = number(r"\| (\d+) \|") or SEEDS_PER_JOB
             self.is_found = "1 found, 0 missed" in output
@@ -130,6 +141,10 @@ class Campaign:
             return seconds(self.jobs(track, name)) + sum(job.planned_seconds for job in started)
 
         def is_open(track: str, name: str) -> bool:
+            if track == "random-mutants":
+                # Its jobs share one clone of the code, and each would report an earlier survivor again.
+                is_running = any(job.track == track for job in running)
+                return not is_running and not any(job.is_last or job.is_failed for job in self.jobs(track))
             # A fuzzer would only find the same failure again.
             is_over = any(job.is_found or job.is_failed for job in self.jobs(track, name)) or self.is_missed(name)
             return track not in ("mutants", "fuzz") or not is_over
@@ -207,7 +222,10 @@ def build(directory: Path, tracks: list[str], profile: str) -> dict[str, list[st
         (directory / "fuzzers").mkdir(exist_ok=True)
         for name in plan["fuzz"]:
             install(next(Path("fuzz/target").glob(f"*/release/{name}")), directory / "fuzzers" / name)
-    if tracks != ["fuzz"]:
+    if "random-mutants" in tracks:
+        output_of(*RANDOM_MUTANTS, "--build")
+        plan["random-mutants"] = ["random-mutants"]
+    if set(tracks) - {"fuzz", "random-mutants"}:
         cargo = "cargo build -p detcd-sim --bins --test scenarios --target-dir target/sim --message-format json-render-diagnostics"
         messages = output_of("env", "RUSTFLAGS=--cfg madsim --cfg mutants", *cargo.split(), "--profile", profile)
         for message in map(json.loads, messages.splitlines()):
@@ -288,6 +306,9 @@ def main() -> int:
     tracks = args.only.lower().replace(",", " ").split() or list(SHARES)
     if unknown := set(tracks) - set(SHARES):
         parser.error(f"unknown track {listed(unknown)}: use {listed(SHARES)}")
+    if not args.only.strip() and not shutil.which("cargo-mutants"):
+        print("skipping random-mutants, which needs `cargo install --locked cargo-mutants`", file=sys.stderr)
+        tracks.remove("random-mutants")
     if not (args.hours > 0 and args.jobs > 0):
         parser.error("--hours and --jobs must be positive")
     commit = current_commit()

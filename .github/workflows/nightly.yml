@@ -21,7 +21,7 @@ jobs:
       - uses: actions/checkout@v4
         with: {persist-credentials: false}
       - run: rustup toolchain install 1.100.1 nightly --profile minimal && rustup default 1.100.1
-      - run: cargo install --locked cargo-fuzz
+      - run: cargo install --locked cargo-fuzz cargo-mutants
       - uses: actions/cache@v4
         with:
           path: fuzz/corpus

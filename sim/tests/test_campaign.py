@@ -63,6 +63,17 @@ class CampaignTest(unittest.TestCase):
         self.assertEqual(missed.failures(), [])
         self.assertIn("engine.Bug was not found", play(missed, 1, 1, "0 found, 1 missed").summary("c"))
 
+    def test_random_mutants_run_one_job_at_a_time_until_none_is_left(self):
+        campaign = Campaign({"random-mutants": ["random-mutants"]}, [])
+        self.assertIsNone(campaign.next_job([campaign.next_job([])]))
+        play(campaign, 2, 0, "killed_by_tests: a\nunviable: b\nsurvived: c\n- 10 left to check")
+        play(campaign, 9, 0, "killed_by_simulation: d\n- 0 left to check")
+        self.assertEqual(([job.count for job in campaign.done], campaign.failures()), ([2, 2, 1], []))
+
+    def test_unexplained_random_mutant_fails_the_campaign_once(self):
+        campaign = play(Campaign({"random-mutants": ["random-mutants"]}, []), 9, 1, "survived: a\n- 10 left to check")
+        self.assertEqual(len(campaign.failures()), 1)
+
     def test_resumed_campaign_keeps_failures_and_marks_despite_a_torn_line(self):
         with tempfile.TemporaryDirectory() as name:
             simulator, ledger = Path(name, "detcd-sim"), Path(name, "ledger.jsonl")
