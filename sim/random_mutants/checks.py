@@ -14,6 +14,8 @@ from .draw import Area, Mutant
 from .ledger import Verdict
 
 SEEDS_PER_KIND = 40
+# These tests take minutes without optimization, and cover only admission.
+OVERLOAD_MODELS = "overload::tests::models::"
 # A mutant may loop or allocate without end. A check may use this multiple of its time on the unchanged code, plus a
 # margin. The limit is on CPU time, so that a busy machine kills no mutant.
 TIME_FACTOR = 3
@@ -40,8 +42,8 @@ class Check:
     run: str
 
 
-def unit_tests(targets: str, names: str = "") -> Check:
-    cargo = f"cargo test --locked --profile test-quick {targets}"
+def unit_tests(targets: str, names: str = "", profile: str = "test-quick") -> Check:
+    cargo = f"cargo test --locked --profile {profile} {targets}"
     return Check(Verdict.KILLED_BY_TESTS, f"{cargo} --no-run", f"{cargo} -- --test-threads 1 {names}")
 
 
@@ -63,7 +65,9 @@ def checks_for(mutant: Mutant) -> list[Check]:
     beyond_core = "-p detcd-tests -p detcd-io -p detcd-services"
     checks = []
     if mutant.package == "detcd-core":
-        checks.append(unit_tests("-p detcd-core --lib --test engine"))
+        checks.append(unit_tests("-p detcd-core --lib --test engine", f"--skip {OVERLOAD_MODELS}"))
+        if mutant.area.name == "admission":
+            checks.append(unit_tests("-p detcd-core --lib", OVERLOAD_MODELS, profile="dev"))
         checks.append(unit_tests(f"{beyond_core} --test workspace", "raft_ apply_"))
     checks.append(unit_tests(f"{beyond_core} --lib"))
     return checks + simulations(mutant.area)

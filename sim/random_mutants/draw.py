@@ -103,6 +103,8 @@ def draw(tree: Path, seed: int) -> list[Mutant]:
     if not shutil.which("cargo-mutants"):
         sys.exit("random mutants need `cargo install --locked cargo-mutants`")
     command = ["cargo", "mutants", "--list", "--json", *(f"--package={package}" for package in PACKAGES)]
+    # This only saves time. For cargo-mutants, `*` matches no slash.
+    command += [f"--file={pattern}{below}" for area in AREAS for pattern in area.files for below in ("", "/**")]
     listing = subprocess.run(command, cwd=tree, stdout=subprocess.PIPE, check=False)
     if listing.returncode != 0:
         sys.exit("cargo-mutants failed to list the mutants")
