@@ -3,10 +3,12 @@
 A test causes the damage and starts and stops the members. The commands and their output come from the page.
 """
 
+import itertools
 import os
 import re
 import subprocess
 import textwrap
+import time
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,6 +19,8 @@ require("curl", "mount")
 HOSTS = {"m0": "10.0.0.1", "m1": "10.0.0.2", "m2": "10.0.0.3"}
 # Without a Raft snapshot, a member rebuilds its store from the WAL instead of asking a peer.
 EARLY_SNAPSHOT = "--snapshot-count=5"
+# A member notices free space within a second, so writes that fail for this long will keep failing.
+LASTING_SHORTAGE_SECONDS = 3
 # A command that changes nothing is repeated until its output matches.
 READ_ONLY = re.compile(r"(grep|curl|tail) |.* (get|endpoint) ")
 # These Raft indexes depend on the order of a cluster's first entries.
@@ -158,18 +162,18 @@ class Examples(Test):
         ctl("put", "kept", "yes")
 
     def write_until_the_disk_is_full(self, value_bytes: int) -> None:
-        """A single rejection is not enough, because a member can recover from a brief shortage."""
-        accepted: list[bool] = []
+        """A few rejections are not enough, because a member can end a shortage by purging its WAL."""
+        numbers = itertools.count()
 
         def put() -> bool:
-            command = ["detcdctl", "put", f"/old/{len(accepted)}"]
+            command = ["detcdctl", "put", f"/old/{next(numbers)}"]
             result = subprocess.run(command, input=os.urandom(value_bytes), capture_output=True, timeout=TIMEOUT)
-            accepted.append(result.returncode == 0)
-            return accepted[-5:] == [False] * 5
+            return result.returncode == 0
 
-        while not accepted or accepted[-1]:
-            put()
-        wait_until("writes keep failing", put)
+        accepted_at = time.monotonic()
+        while time.monotonic() < accepted_at + LASTING_SHORTAGE_SECONDS:
+            if put():
+                accepted_at = time.monotonic()
 
     def wait_for_disk_space(self) -> None:
         wait_until("the disk has space", lambda: "\netcd_disk_full 0\n" in run("curl", "-s", "127.0.0.1:2379/metrics"))
