@@ -37,8 +37,9 @@ SCENARIOS = {
 # The tests that inject their own mutants.
 SCRIPTED = Path(__file__).with_name("scripted-mutants.txt").read_text().split()
 RANDOM_MUTANTS = ["env", "PYTHONPATH=sim", sys.executable, "-B", "-m", "random_mutants"]
-# What the simulator and the fuzzers are built from.
-CODE = ["Cargo.toml", "Cargo.lock", "core", "ctl", "io", "proto", "server", "sim", "fuzz", "tests/src", ":!*.md"]
+# What the simulator and the fuzzers are built from, and the tests that random mutants face.
+CODE = ["Cargo.toml", "Cargo.lock", "core", "ctl", "io", "proto", "server", "sim", "fuzz"]
+CODE += ["tests/scripts", "tests/src", "tests/tests", ":!*.md"]
 SEEDS_PER_JOB = 30
 # A short first round reaches every target. Later ones are long, because each begins by replaying the corpus.
 FIRST_FUZZ_SECONDS = 30

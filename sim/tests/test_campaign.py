@@ -10,7 +10,8 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
-from campaign import JOB_TIMEOUT_SECONDS, Campaign, install, output_of, read_ledger, run, seconds
+from campaign import CODE, JOB_TIMEOUT_SECONDS, Campaign, install, output_of, read_ledger, run, seconds
+from random_mutants.__main__ import CODE_AND_TESTS
 
 
 def play(campaign, jobs, status, output):
@@ -73,6 +74,9 @@ class CampaignTest(unittest.TestCase):
     def test_unexplained_random_mutant_fails_the_campaign_once(self):
         campaign = play(Campaign({"random-mutants": ["random-mutants"]}, []), 9, 1, "survived: a\n- 10 left to check")
         self.assertEqual(len(campaign.failures()), 1)
+
+    def test_change_that_may_kill_a_random_mutant_starts_a_new_campaign(self):
+        self.assertEqual([path for path in CODE_AND_TESTS if not any(map(Path(path).is_relative_to, CODE))], [])
 
     def test_resumed_campaign_keeps_failures_and_marks_despite_a_torn_line(self):
         with tempfile.TemporaryDirectory() as name:
