@@ -78,8 +78,13 @@ func RunKubernetes(ctx context.Context, config Config, etcd string) error {
 	return ctx.Err()
 }
 
+// moduleCopy is the directory of the module's copy. It ends with the module's import path.
+func (p kubernetesPackage) moduleCopy(config Config) string {
+	return filepath.Join(config.Dir, "k8s.io", p.module)
+}
+
 func (p kubernetesPackage) source(config Config) string {
-	return filepath.Join(config.Dir, p.module, p.dir)
+	return filepath.Join(p.moduleCopy(config), p.dir)
 }
 
 func (p kubernetesPackage) program(config Config) string {
@@ -87,7 +92,7 @@ func (p kubernetesPackage) program(config Config) string {
 }
 
 func (p kubernetesPackage) build(ctx context.Context, config Config) error {
-	if err := copyKubernetesModule(ctx, p.module, filepath.Join(config.Dir, p.module)); err != nil {
+	if err := copyKubernetesModule(ctx, p.module, p.moduleCopy(config)); err != nil {
 		return err
 	}
 	// Without -trimpath, the build cache would miss for each new copy.
@@ -99,6 +104,9 @@ func (p kubernetesPackage) build(ctx context.Context, config Config) error {
 func copyKubernetesModule(ctx context.Context, module, to string) error {
 	if _, err := os.Stat(to); err == nil {
 		return nil
+	}
+	if err := os.MkdirAll(filepath.Dir(to), 0o755); err != nil {
+		return err
 	}
 	text, err := kubernetesGo(ctx, filepath.Dir(to), "mod", "download", "-json", "k8s.io/"+module+"@"+kubernetesVersion)
 	if err != nil {
@@ -159,6 +167,8 @@ func (p kubernetesPackage) run(ctx context.Context, config Config, name, server 
 	command := exec.CommandContext(ctx, p.program(config), "-test.v", "-test.timeout="+config.Timeout.String())
 	command.Dir = p.source(config)
 	command.Env = append(process.CleanEnv(), "DETCD_SERVER_UNDER_TEST="+server, "KUBE_INTEGRATION_ETCD_URL="+shared.URL())
+	// With -trimpath, a test knows only its import path. It finds its certificates through Bazel's variables.
+	command.Env = append(command.Env, "TEST_SRCDIR="+config.Dir, "TEST_WORKSPACE=.")
 	// The verdicts show each failure, and a test that a panic or the timeout cuts short has none.
 	text, _ := command.CombinedOutput()
 	results := parseVerdicts(string(text))
