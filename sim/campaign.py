@@ -46,8 +46,9 @@ FIRST_FUZZ_SECONDS = 30
 FUZZ_SECONDS = 300
 # The hardest mutants take about a tenth of this.
 MUTANT_SEEDS_MAX = 6000
-# Each job first times its checks on the unchanged code, so it takes several mutants.
-RANDOM_MUTANTS_PER_JOB = 5
+# The mutants of a job share its builds and most of its test runs, so a job is large and long.
+RANDOM_MUTANTS_PER_JOB = 100
+RANDOM_MUTANTS_TIMEOUT_SECONDS = 3 * 3600
 JOB_TIMEOUT_SECONDS = 1800
 # The time between SIGTERM and SIGKILL.
 KILL_DELAY_SECONDS = 30
@@ -273,7 +274,8 @@ def run(campaign: Campaign, directory: Path, core_seconds: float, cores: int) ->
             time.sleep(0.05)
             for process, (job, started) in list(running.items()):
                 before = reaped_cpu_seconds()
-                if (overdue := time.monotonic() - started - JOB_TIMEOUT_SECONDS) > 0:
+                timeout = RANDOM_MUTANTS_TIMEOUT_SECONDS if job.track == "random-mutants" else JOB_TIMEOUT_SECONDS
+                if (overdue := time.monotonic() - started - timeout) > 0:
                     terminate(process, is_forced=overdue > KILL_DELAY_SECONDS)
                 if process.poll() is not None:
                     job.seconds = reaped_cpu_seconds() - before

@@ -1,176 +1,104 @@
-"""Applies one mutant to a private clone of the repository, and runs checks until one of them fails."""
+"""The tests and simulations that a mutant faces, and how they are built."""
 
-import contextlib
 import dataclasses
-import os
+import json
 import re
-import signal
-import subprocess
-import threading
-import time
+import shlex
 from pathlib import Path
+from typing import Any
 
-from .draw import Area, Mutant
+from .clone import CheckError, Clone
+from .draw import AREAS, Mutant
 from .ledger import Verdict
 
 SEEDS_PER_KIND = 40
-# These tests take minutes without optimization, and cover only admission.
-OVERLOAD_MODELS = "overload::tests::models::"
-# A mutant may loop or allocate without end. A check may use this multiple of its time on the unchanged code, plus a
-# margin. The limit is on CPU time, so that a busy machine kills no mutant.
-TIME_FACTOR = 3
-TIME_MARGIN_SECONDS = 20
-MEMORY_MAX_KIB = 6 << 20
-# A deadlock uses no CPU time. It is assumed after this multiple of the CPU limit.
-DEADLOCK_FACTOR = 5
-BASELINE_SECONDS_MAX = 1800
-POLL_SECONDS = 0.1
-# A check stops at its first failed test or seed.
-FAILURE = re.compile(r"^test (\S+) \.\.\. FAILED$|^FAILED (seed .*)\n", re.MULTILINE)
-PASSED = re.compile(r"\b[1-9]\d* passed")
 
 
-class CheckError(Exception):
-    """A failure that says nothing about a mutant."""
+@dataclasses.dataclass(frozen=True)
+class Case:
+    """One test or one seed."""
+
+    name: str
+    command: str
+
+
+@dataclasses.dataclass(frozen=True)
+class CompilerError:
+    code: str
+    # The files and lines that the message or one of its notes points at.
+    lines: frozenset[tuple[str, int]]
+
+
+class BuildError(CheckError):
+    def __init__(self, errors: list[CompilerError], text: str) -> None:
+        super().__init__(text)
+        self.errors = errors
+
+
+def lines_in(message: Any) -> set[tuple[str, int]]:
+    """Searches a part of rustc's JSON, including notes and macro expansions."""
+    if isinstance(message, list):
+        return {line for part in message for line in lines_in(part)}
+    if not isinstance(message, dict):
+        return set()
+    own = {(message["file_name"], message["line_start"])} if "file_name" in message else set()
+    return own | lines_in(list(message.values()))
 
 
 @dataclasses.dataclass(frozen=True)
 class Check:
     # The verdict on a mutant that fails this check.
     verdict: Verdict
-    build: str
-    run: str
+    cargo: str
+    # The CPU time of a case on the unchanged code is far below this.
+    seconds_max: int
+    # A pattern of the names of its tests.
+    tests: str = ""
+    # If set, the cases are seeds of this kind of simulation.
+    kind: str = ""
+
+    def build(self, clone: Clone) -> list[Case]:
+        is_built, output = clone.run(f"{self.cargo} --locked --message-format json")
+        records = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
+        if not is_built:
+            # Only the compiler's diagnostics point at source code. A full disk or a killed compiler is no verdict.
+            messages = [record["message"] for record in records if record["reason"] == "compiler-message"]
+            messages = [message for message in messages if message["level"] == "error" and message["spans"]]
+            if not messages:
+                raise CheckError(f"`{self.cargo}` failed without a compiler error:\n{output[-2000:]}")
+            errors = [CompilerError((message["code"] or {}).get("code", ""), frozenset(lines_in(message))) for message in messages]
+            raise BuildError(errors, "".join(message["rendered"] for message in messages))
+        programs = [record for record in records if record.get("executable")]
+        cases = [case for program in programs for case in self.cases_of(program, clone)]
+        if not cases:
+            raise CheckError(f"`{self.cargo}` built no test that matches `{self.tests}`")
+        return cases
+
+    def cases_of(self, program: dict[str, Any], clone: Clone) -> list[Case]:
+        path = shlex.quote(program["executable"])
+        if self.kind:
+            seeds = range(1, SEEDS_PER_KIND + 1) if not program["profile"]["test"] else []
+            return [Case(f"{self.kind} seed {seed}", f"{path} --kind {self.kind} --seed {seed} --count 1") for seed in seeds]
+        if not program["profile"]["test"]:
+            return []
+        command = f"cd {shlex.quote(str(Path(program['manifest_path']).parent))}; {path}"
+        names = re.findall(r"^(\S+): test$", clone.run(f"{command} --list")[1], re.MULTILINE)
+        return [Case(name, f"{command} --exact {name}") for name in names if re.match(self.tests, name)]
 
 
-def unit_tests(targets: str, names: str = "", profile: str = "test-quick") -> Check:
-    cargo = f"cargo test --locked --profile {profile} {targets}"
-    return Check(Verdict.KILLED_BY_TESTS, f"{cargo} --no-run", f"{cargo} -- --test-threads 1 {names}")
+# One selection of packages, because another one would change the features of the dependencies and rebuild them.
+BEYOND_CORE = "cargo test --no-run --profile test-quick -p detcd-tests -p detcd-io -p detcd-services"
+SIMULATOR = "RUSTFLAGS='--cfg madsim' cargo build --profile sim --target-dir target/sim -p detcd-sim --bins --test scenarios"
 
-
-def simulations(area: Area) -> list[Check]:
-    cargo = "RUSTFLAGS='--cfg madsim' cargo {} --locked --profile sim --target-dir target/sim -p detcd-sim"
-    build = cargo.format("build") + " --bin detcd-sim"
-    seeds = f"--seed 1 --count {SEEDS_PER_KIND} --jobs 1"
-    checks = [Check(Verdict.KILLED_BY_SIMULATION, build, f"target/sim/sim/detcd-sim --kind {kind} {seeds}") for kind in area.kinds]
-    if area.scenarios:
-        test = cargo.format("test") + " --test scenarios"
-        modules = " ".join(f"{module}::" for module in area.scenarios)
-        checks.append(Check(Verdict.KILLED_BY_SIMULATION, f"{test} --no-run", f"{test} -- --test-threads 1 {modules}"))
-    return checks
+CORE_TESTS = Check(Verdict.KILLED_BY_TESTS, "cargo test --no-run -p detcd-core --lib --test engine", 120)
+SCRIPTS = Check(Verdict.KILLED_BY_TESTS, f"{BEYOND_CORE} --test workspace", 120, tests="raft_|apply_")
+OTHER_TESTS = Check(Verdict.KILLED_BY_TESTS, f"{BEYOND_CORE} --lib", 120)
+SEEDS = {kind: Check(Verdict.KILLED_BY_SIMULATION, SIMULATOR, 120, kind=kind) for area in AREAS for kind in area.kinds}
+SCENARIOS = {name: Check(Verdict.KILLED_BY_SIMULATION, SIMULATOR, 600, tests=f"{name}::") for area in AREAS for name in area.scenarios}
+# The cheapest comes first.
+CHECKS = [CORE_TESTS, SCRIPTS, OTHER_TESTS, *SEEDS.values(), *SCENARIOS.values()]
 
 
 def checks_for(mutant: Mutant) -> list[Check]:
-    """The cheapest check comes first."""
-    # One selection of packages, because another one would change the features of the dependencies and rebuild them.
-    beyond_core = "-p detcd-tests -p detcd-io -p detcd-services"
-    checks = []
-    if mutant.package == "detcd-core":
-        checks.append(unit_tests("-p detcd-core --lib --test engine", f"--skip {OVERLOAD_MODELS}"))
-        if mutant.area.name == "admission":
-            checks.append(unit_tests("-p detcd-core --lib", OVERLOAD_MODELS, profile="dev"))
-        checks.append(unit_tests(f"{beyond_core} --test workspace", "raft_ apply_"))
-    checks.append(unit_tests(f"{beyond_core} --lib"))
-    return checks + simulations(mutant.area)
-
-
-@dataclasses.dataclass
-class Clone:
-    """One worker's copy of the code, with its own build directory."""
-
-    tree: Path
-    is_stopping: threading.Event
-    # How long each check takes on the unchanged code.
-    baseline_seconds: dict[Check, float] = dataclasses.field(default_factory=dict)
-
-    @property
-    def log(self) -> Path:
-        return self.tree.with_suffix(".log")
-
-    def check_out(self, commit: str) -> None:
-        if not (self.tree / ".git").exists():
-            subprocess.run(["git", "clone", "--quiet", "--shared", "--no-checkout", ".", self.tree], check=True)
-        self.git("checkout", "--quiet", "--force", "--detach", commit)
-        self.revert()
-
-    def git(self, *arguments: str) -> None:
-        subprocess.run(["git", "-C", self.tree, *arguments], check=True)
-
-    def revert(self) -> None:
-        """Also removes the failing cases that proptest has saved, which would help to kill the next mutant."""
-        self.git("checkout", "--quiet", "--", ".")
-        self.git("clean", "--quiet", "--force", "-d")
-
-    def judge(self, mutant: Mutant, checks: list[Check]) -> tuple[Verdict, str]:
-        """Returns the verdict, and the test or seed that killed the mutant."""
-        file = self.tree / mutant.file
-        mutated = mutant.applied_to(file.read_text())
-        try:
-            for check in checks:
-                if check not in self.baseline_seconds:
-                    self.revert()
-                    self.baseline_seconds[check] = self.measure_baseline(check)
-                # Writing the same text again would rebuild the crate.
-                if file.read_text() != mutated:
-                    file.write_text(mutated)
-                if not self.builds(check):
-                    return Verdict.UNVIABLE, ""
-                if killer := self.failure(check, TIME_FACTOR * self.baseline_seconds[check] + TIME_MARGIN_SECONDS):
-                    return check.verdict, killer
-            return Verdict.SURVIVED, ""
-        finally:
-            self.revert()
-
-    def build_baseline(self, check: Check) -> None:
-        if not self.builds(check):
-            raise CheckError(f"the unchanged code does not build; see {self.log}")
-
-    def measure_baseline(self, check: Check) -> float:
-        """A check that fails anyway would kill every mutant, and one that runs no test would kill none."""
-        self.build_baseline(check)
-        started = time.monotonic()
-        if self.failure(check, BASELINE_SECONDS_MAX) or not PASSED.search(self.output()):
-            raise CheckError(f"the unchanged code does not pass `{check.run}`; see {self.log}")
-        return time.monotonic() - started
-
-    def builds(self, check: Check) -> bool:
-        if self.execute(check.build, wall_seconds=float("inf")) == 0:
-            return True
-        # Only the compiler's diagnostics point at source code. A full disk or a killed compiler is no verdict.
-        if not re.search(r"^error.*\n *--> ", self.output(), re.MULTILINE):
-            raise CheckError(f"`{check.build}` failed without a compiler error; see {self.log}")
-        return False
-
-    def failure(self, check: Check, cpu_seconds: float) -> str | None:
-        limits = f"ulimit -c 0; ulimit -t {round(cpu_seconds)}; ulimit -d {MEMORY_MAX_KIB}"
-        if self.execute(f"{limits}; {check.run}", DEADLOCK_FACTOR * cpu_seconds) == 0:
-            return None
-        if failed := FAILURE.search(self.output()):
-            return failed[1] or failed[2]
-        running = re.findall(r"^test (\S+) \.\.\. ", self.output(), re.MULTILINE)
-        return f"crash or timeout in {running[-1] if running else check.run}"
-
-    def output(self) -> str:
-        return self.log.read_text(errors="replace")
-
-    def execute(self, command: str, wall_seconds: float) -> int | None:
-        """Returns the exit status, or None if the command was stopped at its first failure or after `wall_seconds`."""
-        # Failing cases need no shrinking, and the simulator runs so briefly that full optimization would cost time.
-        settings = {"PROPTEST_MAX_SHRINK_ITERS": "0", "CARGO_PROFILE_SIM_OPT_LEVEL": "1", "CARGO_PROFILE_SIM_DEBUG": "none"}
-        # Each mutant is a small change, so an incremental build saves most of the time. The temporary files of a
-        # killed test stay in the clone, where `revert` removes them.
-        settings |= {"CARGO_INCREMENTAL": "1", "CARGO_TARGET_DIR": "target", "TMPDIR": str(self.tree / "tmp")}
-        (self.tree / "tmp").mkdir(exist_ok=True)
-        deadline = time.monotonic() + wall_seconds
-        with self.log.open("w") as log:
-            process = subprocess.Popen(command, shell=True, cwd=self.tree, env=os.environ | settings, stdout=log, stderr=log, process_group=0)
-        try:
-            while process.poll() is None:
-                if self.is_stopping.wait(POLL_SECONDS):
-                    raise CheckError("interrupted")
-                if FAILURE.search(self.output()) or deadline < time.monotonic():
-                    return None
-            return process.returncode
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
+    tests = [CORE_TESTS, SCRIPTS, OTHER_TESTS] if mutant.package == "detcd-core" else [OTHER_TESTS]
+    return tests + [SEEDS[kind] for kind in mutant.area.kinds] + [SCENARIOS[name] for name in mutant.area.scenarios]

@@ -60,6 +60,10 @@ class Mutant:
     start: Position
     end: Position
     replacement: str
+    # The offsets between the braces of its function. Empty if it can have no switch.
+    body: range = range(0)
+    # Its switch.
+    number: int = 0
 
     def applied_to(self, source: str) -> str:
         return source[: self.start.offset(source)] + self.replacement + source[self.end.offset(source) :]
@@ -73,9 +77,20 @@ def matches(file: str, patterns: tuple[str, ...] | list[str]) -> bool:
     return any(fnmatch.fnmatch(file, pattern) for pattern in patterns)
 
 
+def body_of(function: dict[str, Any] | None, source: str) -> range:
+    """Two copies of a body may not both return `impl Trait`, because their closures have different types."""
+    if function is None or "impl" in function["return_type"]:
+        return range(0)
+    start, end = Position(**function["span"]["start"]), Position(**function["span"]["end"])
+    # rustfmt ends a signature with a line that is aligned with the closing brace.
+    signature = re.compile(rf"^ {{{end.column - 2}}}(?:[^ /\n].*)?\{{$", re.MULTILINE)
+    opening = signature.search(source, Position(start.line, 1).offset(source), end.offset(source))
+    return range(opening.end(), end.offset(source) - 1) if opening else range(0)
+
+
 def parse(listing: list[dict[str, Any]], tree: Path) -> list[Mutant]:
     """Takes the output of `cargo mutants --list --json`. If a function has the same change twice, the second gets `#2`."""
-    mutants = []
+    mutants: list[Mutant] = []
     occurrences: collections.Counter[str] = collections.Counter()
     for entry in listing:
         file = entry["file"]
@@ -84,8 +99,10 @@ def parse(listing: list[dict[str, Any]], tree: Path) -> list[Mutant]:
             continue
         name = re.sub(r":\d+:\d+: ", ": ", entry["name"], count=1)
         start, end = Position(**entry["span"]["start"]), Position(**entry["span"]["end"])
-        mutant = Mutant(name, area, entry["package"], file, start, end, entry["replacement"])
-        if mutant.is_in_injected_code((tree / file).read_text()):
+        source = (tree / file).read_text()
+        body = body_of(entry["function"], source)
+        mutant = Mutant(name, area, entry["package"], file, start, end, entry["replacement"], body, len(mutants))
+        if mutant.is_in_injected_code(source):
             continue
         occurrences[name] += 1
         if occurrences[name] > 1:
