@@ -24,6 +24,8 @@ ADDRESS ?= 127.0.0.1:3000
 DIRECTORY ?= /tmp/detcd-cluster
 # The packages that `build` builds.
 PROGRAMS ?= detcd-server detcd-ctl
+# With LINTS=0, `check` and `sim-test` leave out their main lints. .ci/run has Clippy check every build instead.
+IS_LINTED = $(filter-out 0,$(or $(LINTS),1))
 # LESS is the former name.
 OVERRIDES ?= $(LESS)
 IS_GUIDED = $(if $(PREBUILT),,$(filter-out 0,$(GUIDED)))
@@ -90,7 +92,7 @@ KV_BUG = $(SIM_MUTANTS) --kind $(1) --mutant $(2) --seed 1 --count $(3) --jobs 2
   second-opinion kills full-disks model-larger start-times explore programs bench-raft bench-sick
 .PHONY: release release-test release-check deny portable-test macos-check test-quick check-extras mutants-scripted memory-limit-test
 .PHONY: docs pictures campaign campaign-test mutants-sample soak soak-mutants twin sim-twin command-reference
-.PHONY: kubernetes-tests antithesis mutants-random
+.PHONY: kubernetes-tests antithesis mutants-random conformance-build
 
 help:
 	@awk -F ':.*## ' '/^##@ / { printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } /^[a-z-]+:.*## / { printf "  %-18s %s\n", $$1, $$2 }' Makefile
@@ -137,8 +139,8 @@ test-quick: ## Run one SUITE of tests without optimization (a test binary, or li
 
 check: deny ## Check dependencies, formatting, clippy, rustdoc, the Raft API and the tidy rules
 	cargo fmt --all --check
-	cargo clippy --workspace --exclude detcd-sim --all-targets -- -D warnings
-	cargo clippy --workspace --exclude detcd-sim --bin detcd --test tidy --features detcd-server/failpoints,detcd-io/portable -- -D warnings
+	$(if $(IS_LINTED),cargo clippy --workspace --exclude detcd-sim --all-targets -- -D warnings)
+	cargo clippy --workspace --exclude detcd-sim --bin detcd --features detcd-core/serde,detcd-server/failpoints,detcd-io/portable -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --exclude detcd-sim --features detcd-core/serde --no-deps --quiet
 	./core/tests/raft_api.sh
 	cargo test --workspace --exclude detcd-sim --test tidy
@@ -180,8 +182,8 @@ sim: ## Simulate N seeds of a KIND from SEED (OVERRIDES, JOBS, REPORT, TRACE, HI
 	$(if $(MUTANT),$(SIM_MUTANTS) --mutant $(MUTANT),$(if $(GUIDED),$(SIM_GUIDED),$(SIM))) --kind $(KIND) --seed $(SEED) --count $(N) --jobs $(JOBS) --commit "$(COMMIT)" $(if $(OVERRIDES),--overrides $(OVERRIDES)) $(if $(filter-out 0,$(REPORT)),--report) $(if $(filter-out 0,$(TRACE)),--trace) $(if $(filter-out 0,$(TWICE)),--check-determinism) $(if $(HISTORY),--history $(HISTORY))
 
 sim-test: ## Run the simulator's tests and crash-point sweeps (SWEEP_STRIDE; ARGS: for cargo test)
-	RUSTFLAGS="$(SIM_CFG)" cargo clippy --profile sim --target-dir target/sim -p detcd-sim --no-deps --all-targets -- -D warnings
-	RUSTFLAGS="$(SIM_CFG)" RUSTDOCFLAGS="$(SIM_CFG) -D warnings" cargo doc --profile sim --target-dir target/sim -p detcd-sim --no-deps --quiet
+	$(if $(IS_LINTED),RUSTFLAGS="$(SIM_CFG)" cargo clippy --profile sim --target-dir target/sim -p detcd-sim --all-targets -- -D warnings)
+	$(if $(IS_LINTED),RUSTFLAGS="$(SIM_CFG)" RUSTDOCFLAGS="$(SIM_CFG) -D warnings" cargo doc --profile sim --target-dir target/sim -p detcd-sim --no-deps --quiet)
 	RUSTFLAGS="$(SIM_CFG)" cargo test --profile sim --target-dir target/sim -p detcd-sim $(ARGS)
 
 sim-twin: ## Compare N seeds from SEED with and without the automatic policies (CONTROL=1: without them twice; TRACE)
@@ -212,8 +214,8 @@ campaign-test: ## Test the campaign's scheduler, and the runner of random mutant
 mutants-scripted: ## Check that the scripted scenarios detect their injected bugs
 	RUSTFLAGS="--cfg madsim --cfg mutants" cargo test --profile sim-quick --target-dir target/sim-mutants -p detcd-sim --test scenarios -- --nocapture $$(cat sim/scripted-mutants.txt)
 
-model: ## Model-check Raft and its mutants with Stateright
-	RUSTFLAGS="--cfg mutants --cfg verify" cargo test --target-dir target/model -p detcd-core --test raft_model
+model: ## Model-check Raft and its mutants with Stateright (ARGS: for cargo test)
+	RUSTFLAGS="--cfg mutants --cfg verify" cargo test --target-dir target/model -p detcd-core --test raft_model $(ARGS)
 
 model-large: ## Check the models that are too large for CI
 	RUSTFLAGS="--cfg mutants --cfg verify" cargo test --target-dir target/model -p detcd-core --test raft_model -- --ignored --nocapture --test-threads 1
@@ -245,6 +247,9 @@ conformance: ## Run conformance-etcd and porcupine
 
 conformance-etcd: build conformance-test ## Send the same requests to detcd and etcd 3.7.5 (SEED, SEEDS, OPS)
 	cd tests/conformance && go run ./cmd/conformance -detcd $(RELEASE)/detcd -seed $(SEED) -ops $(OPS) -seeds $(SEEDS)
+
+conformance-build: ## Compile the harness and etcd ahead of the targets that need them
+	cd tests/conformance && go build ./... go.etcd.io/etcd/server/v3 go.etcd.io/etcd/etcdctl/v3 go.etcd.io/etcd/etcdutl/v3 && go vet ./...
 
 conformance-test: ## Test the conformance harness itself
 	cd tests/conformance && ! gofmt -l cmd internal | grep . && go vet ./... && go test -count=1 ./...

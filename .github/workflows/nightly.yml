@@ -54,6 +54,8 @@ jobs:
           - upstream-tests
           - twin MINUTES=120
           - sim-twin N=2000
+          - sim-test SIM_CFG='--cfg madsim --cfg mutants'
+          - model
     steps:
       - uses: actions/checkout@v4
         # The mixed mode builds an earlier revision.
@@ -66,7 +68,7 @@ jobs:
         with:
           environment-name: tools
           create-args: seaweedfs
-      - run: rustup toolchain install 1.100.1 --profile minimal && rustup default 1.100.1
+      - run: rustup toolchain install 1.100.1 --profile default && rustup default 1.100.1
       - run: |
           mkdir /tmp/run
           sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" TMPDIR=/tmp/run make ${{ matrix.target }} "SEED=${GITHUB_RUN_NUMBER}0000"

@@ -16,7 +16,8 @@ mod codec;
     elided_lifetimes_in_paths,
     clippy::all,
     clippy::nursery,
-    clippy::pedantic
+    clippy::pedantic,
+    clippy::unwrap_used
 )]
 mod generated {
     pub mod authpb {

@@ -9,10 +9,12 @@ use detcd_sim::record::TraceOutput;
 /// Half of the shortest election timeout.
 const STALL_MAX: Duration = Duration::from_millis(500);
 
+/// `DEPARTURES` is the number of seeds.
 fn assert_writes_continue(departure: Departure) {
+    let count = std::env::var("DEPARTURES").map_or(60, |count| count.parse().expect("DEPARTURES is a number"));
     let run_seed =
         |seed| (seed, run_scenario(seed, departure, None, TraceOutput::Discard).expect("all invariants hold"));
-    let stalls: Vec<(u64, Duration)> = (1..=60).map(run_seed).collect();
+    let stalls: Vec<(u64, Duration)> = (1..=count).map(run_seed).collect();
     let long_stalls: Vec<_> = stalls.iter().filter(|(_, stall)| STALL_MAX <= *stall).collect();
     assert!(
         long_stalls.is_empty(),
