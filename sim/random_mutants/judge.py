@@ -21,6 +21,7 @@ from .ledger import Ledger, Verdict
 # A case may use this multiple of its time on the unchanged code, plus a margin.
 TIME_FACTOR = 3
 TIME_MARGIN_SECONDS = 5
+FAST_SECONDS = 2
 # rustc's code for a `const fn` that reads its switch while a constant is computed.
 SWITCH_IN_CONSTANT = "E0080"
 
@@ -46,15 +47,19 @@ class Judge:
             return due if limit is None else due[: limit - viable]
 
         while selected := select():
-            if batch := [mutant for mutant in selected if mutant.body and mutant not in self.unswitchable]:
+            if batch := list(filter(self.has_switch, selected)):
                 self.clone.revert()
-                copies = switches.install(self.clone.tree, batch)
+                # The whole sample, so that a later run finds the same code already compiled.
+                copies = switches.install(self.clone.tree, list(filter(self.has_switch, self.ledger.sample())))
                 try:
                     self.judge_together(batch)
                 except BuildError as failure:
                     self.exclude_culprits(failure, copies)
             else:
                 self.record(selected[0], *self.judge_alone(selected[0]))
+
+    def has_switch(self, mutant: Mutant) -> bool:
+        return bool(mutant.body) and mutant not in self.unswitchable
 
     def record(self, mutant: Mutant, verdict: Verdict, killer: str = "") -> None:
         """Keeps the first of several verdicts, which parallel cases may reach."""
@@ -87,10 +92,11 @@ class Judge:
                 continue
             cases = check.build(self.clone)
             if check.verdict == Verdict.KILLED_BY_TESTS:
-                # Most mutants die here, each after several runs of one test, so the fastest tests come first. The
-                # second round finds mutants that were hidden by one which has since died.
+                # Most mutants die here, each after several runs of one test, so the fastest tests come first. They
+                # run twice, to find the mutants that were hidden by one which has since died.
                 self.for_each(cases, functools.partial(self.measure_baseline, check))
-                cases = 2 * sorted(cases, key=self.baseline_seconds.__getitem__)
+                cases.sort(key=self.baseline_seconds.__getitem__)
+                cases += [case for case in cases if self.baseline_seconds[case] < FAST_SECONDS]
             self.for_each(cases, functools.partial(self.face, check, mutants))
         for mutant in self.alive(batch):
             self.record(mutant, Verdict.SURVIVED)
@@ -99,16 +105,18 @@ class Judge:
         for group in switches.compatible_groups(self.alive(mutants)):
             self.bisect(check, case, group)
 
-    def bisect(self, check: Check, case: Case, group: list[Mutant]) -> None:
+    def bisect(self, check: Check, case: Case, group: list[Mutant], is_suspect: bool = False) -> bool:
+        """Returns whether the group fails. A suspect group is split at once, because a failure can take long."""
         group = self.alive(group)
-        if not group or self.passes(check, case, group):
-            return
+        if (len(group) < 2 or not is_suspect) and (not group or self.passes(check, case, group)):
+            return False
         self.measure_baseline(check, case)
         if len(group) == 1:
             self.record(group[0], check.verdict, case.name)
         else:
-            self.bisect(check, case, group[: len(group) // 2])
-            self.bisect(check, case, group[len(group) // 2 :])
+            has_first_failed = self.bisect(check, case, group[: len(group) // 2])
+            self.bisect(check, case, group[len(group) // 2 :], is_suspect=not has_first_failed)
+        return True
 
     def judge_alone(self, mutant: Mutant) -> tuple[Verdict, str]:
         """For a mutant that can have no switch, such as one in a constant."""
