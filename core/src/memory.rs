@@ -145,4 +145,13 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn shares_of_a_large_budget_have_the_documented_maximums() {
+        use Consumer::{Apply, Peers, Probes, RaftLog, Requests, WatchCache, WatchEvents};
+        let shares = Shares::of(16_384 * MIB);
+        let mebibytes =
+            [RaftLog, Peers, Apply, Probes, Requests, WatchEvents, WatchCache].map(|it| shares.get(it) / MIB);
+        assert_eq!(mebibytes, [1024, 256, 128, 16, 1024, 512, 64]);
+    }
 }

@@ -197,4 +197,10 @@ mod tests {
             );
         }
     }
+
+    #[test]
+    fn admitted_delete_costs_what_its_keys_need() {
+        let delete = Command::DeleteRange(DeleteRangeRequest { range_end: "z".into(), ..Default::default() });
+        assert_eq!(Usage { used: 0, limit: 100_000_000 }.admit(&delete, &Fixture, 0), Ok(10_000_000));
+    }
 }

@@ -216,4 +216,11 @@ mod tests {
         assert!(28 <= mean_factor(start(Policies::ALL_ENABLED), |factor, _| 100 + factor));
         assert!(mean_factor(start(Policies::ALL_ENABLED), |factor, _| 100 * factor) <= 2);
     }
+
+    #[test]
+    fn usual_latency_is_the_mean_of_the_first_operations() {
+        let mut latencies = Latencies::default();
+        [2, 4, 6, 8].into_iter().for_each(|millis| latencies.observe(ms(millis)));
+        assert_eq!(latencies.usual_micros, 5_000);
+    }
 }

@@ -2,6 +2,7 @@
 
 mod holds;
 mod models;
+mod thresholds;
 
 use alloc::vec::Vec;
 use core::net::SocketAddr;

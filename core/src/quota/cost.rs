@@ -30,3 +30,13 @@ pub fn txn_cost(request: &TxnRequest) -> u64 {
     };
     branch(&request.success).max(branch(&request.failure))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn put_costs_its_key_its_value_and_256_bytes() {
+        assert_eq!(put_cost(&PutRequest { key: "key".into(), value: "value".into(), ..PutRequest::default() }), 264);
+    }
+}

@@ -210,7 +210,8 @@ mod tests {
     #[test]
     fn copy_needs_more_disk_space_than_the_bytes_in_use() {
         let sample = StoreSample { in_use: 1000 * MB, ..StoreSample::default() };
-        assert!(!sample.copy_fits(1100 * MB, 64 << 20) && sample.copy_fits(2000 * MB, 64 << 20));
+        // A quarter more, and four reserves.
+        assert!(!sample.copy_fits(1650 * MB - 1, 100 * MB) && sample.copy_fits(1650 * MB, 100 * MB));
     }
 
     #[test]

@@ -187,3 +187,13 @@ fn restored_log_reloads_only_current_entries_and_keeps_conf_changes() {
     raft.reload(vec![log[0].clone(), entry(2, 1, EntryKind::Normal)], &mut effects);
     assert_eq!(effects, [Effect::Apply { entries: log[..2].to_vec() }]);
 }
+
+#[test]
+fn restore_refuses_evicted_entries_that_do_not_follow_the_base() {
+    let is_restored = [1, 2].map(|index| {
+        let mut evicted = EvictedEntries::default();
+        evicted.push(&Entry { term: Term(1), index: Index(index), kind: EntryKind::Normal, payload: Bytes::new() });
+        Raft::restore_with_evicted(Config::new(MEMBERS[0]), Restored::bootstrap(MEMBERS), evicted).is_ok()
+    });
+    assert_eq!(is_restored, [false, true]);
+}

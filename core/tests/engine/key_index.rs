@@ -438,6 +438,13 @@ fn unpack_restores_many_leaves_and_rejects_reordered_chunks() {
     assert_eq!(unpack(&chunks), None);
 }
 
+#[test]
+fn empty_key_survives_packing() {
+    let mut index = KeyIndex::default();
+    index.put(b"", Revision::new(2, 0));
+    assert_eq!(unpack(&pack(&index, 500)), Some(index));
+}
+
 fn numbered_key(number: u32) -> Bytes {
     format!("/pods/{number:06}").into()
 }

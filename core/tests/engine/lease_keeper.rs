@@ -107,6 +107,30 @@ fn lease_granted_in_leaders_term_is_not_extended() {
     assert_eq!(remaining_after_grants([1, 1]), [Some(6_000); 2], "the old leader may have renewed them");
 }
 
+#[test]
+fn only_4_096_grants_are_remembered_until_the_promotion() {
+    let mut lessor = Lessor::new(config(300_000));
+    (1..=4_097).for_each(|id| lessor.on_granted(LeaseId(id), Term(1), 0));
+    lessor.tick(0, Some(Term(1)));
+    assert!(lessor.on_leadership_confirmed(Term(1), 0));
+    lessor.promote(Term(1), 0, 0, [row(4_096, 5, 0), row(4_097, 5, 0)].into_iter());
+    assert_eq!([4_096, 4_097].map(|id| lessor.remaining(LeaseId(id), 0)), [Some(5_000), Some(5_000 + EXTENSION)]);
+}
+
+#[test]
+fn failed_checkpoint_is_retried_unless_it_may_still_commit() {
+    let delays = [Failure::Dropped, Failure::Indeterminate].map(|failure| {
+        let next_checkpoint = |lessor: &mut Lessor, from| {
+            (from..20_000).step_by(TICK as usize).find(|now| !tick(lessor, *now).checkpoint.is_empty())
+        };
+        let mut lessor = promoted(config(5_000), 0, &[row(1, 60, 0)]);
+        let proposed_at = next_checkpoint(&mut lessor, 0).expect("the lease outlives the interval");
+        lessor.on_checkpoint_failed(Term(1), LeaseId(1), failure, proposed_at);
+        next_checkpoint(&mut lessor, proposed_at + TICK).map(|now| now - proposed_at)
+    });
+    assert_eq!(delays, [Some(500), None]);
+}
+
 /// Checkpoints all leases as a departing leader does, and returns the rows that the next leader sees.
 fn checkpoint_for_transfer(lessor: &mut Lessor, now: u64, rows: &[LeaseRow]) -> Vec<LeaseRow> {
     let (mut after, mut rows) = (None, rows.to_vec());

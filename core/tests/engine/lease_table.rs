@@ -47,6 +47,16 @@ fn removing_lease_before_its_keys_detaches_them() {
 }
 
 #[test]
+fn table_lists_the_leases_that_have_a_checkpoint() {
+    let mut table = LeaseTable::default();
+    for (id, remaining) in [(1, 0), (2, 30), (3, 30), (4, 30), (3, 0)] {
+        table.on_write(&Write::Lease(LeaseRow { id: LeaseId(id), ttl: 60, remaining }));
+    }
+    table.on_write(&Write::LeaseRemoved(LeaseId(4)));
+    assert_eq!(table.checkpointed(10), [LeaseId(2)]);
+}
+
+#[test]
 fn grant_applies_minimum_ttl_and_etcd_checks() {
     let mut store = Store::default();
     for (id, ttl, granted) in [(5, 60, 60), (-6, 1, 2), (7, -3, 2), (8, TTL_SECONDS_MAX, TTL_SECONDS_MAX)] {

@@ -182,6 +182,7 @@ fn compaction_past_read_revision_fails_read() {
     assert_eq!(read.advance(&store, 3), Ok(Progress::More));
     store.compacted = 10;
     assert_eq!(read.advance(&store, 3), Ok(Progress::More), "the compacted revision itself stays readable");
+    assert_eq!(stream.advance(&store, 2, 1), Ok(Progress::More));
     store.compacted = 11;
     store.rows.clear(); // missing rows are then not a fault
     assert_eq!(read.advance(&store, 300), Ok(Progress::Rejected(Rejected::Compacted)));

@@ -1,7 +1,7 @@
 //! Compares transactions with a reference interpreter that works on a full copy of the state, and checks that the
 //! result is independent of the step size.
 
-use detcd_core::apply::Outcome;
+use detcd_core::apply::{ApplyRun, Outcome, Step};
 use detcd_core::command::{
     Command, Compare, CompareOperand, CompareResult, CompareTarget, Op, PutRequest, RangeRequest, TxnRequest,
 };
@@ -146,4 +146,30 @@ fn range_in_txn_sees_only_earlier_writes() {
         .filter_map(|response| if let Kv::Range(reply) = response { Some((reply.count, reply.revision)) } else { None })
         .collect();
     assert_eq!(counts, [(0, 1), (1, 2), (2, 2)]);
+}
+
+fn puts(count: usize) -> impl Iterator<Item = Op> {
+    (0..count).map(|number| Op::Put(put(&format!("k{number:04}"), "")))
+}
+
+/// Beyond 4,096 changes, tombstones are written as a run.
+#[test]
+fn write_after_a_large_delete_gets_the_next_sub_revision() {
+    let mut store = Store::default();
+    store.apply(txn(puts(5_000).collect()), &[usize::MAX]);
+    store.apply(txn(vec![Op::DeleteRange(delete("k", "l")), Op::Put(put("z", ""))]), &[usize::MAX]);
+    let written = store.index.get(b"z", Revision::end_of(3)).expect("the put was applied");
+    assert_eq!(written.modified, Revision::new(3, 5_000));
+}
+
+#[test]
+fn keys_that_the_txn_has_written_count_towards_the_budget_of_a_step() {
+    let store = Store::default();
+    let steps = |start| {
+        let deletes = std::iter::repeat_n(Op::DeleteRange(delete(start, "z")), 20);
+        let mut run = ApplyRun::begin(txn(puts(100).chain(deletes).collect()));
+        (1..).find(|_| !matches!(run.advance(&store, 100), Ok(Step::More))).expect("the transaction ends")
+    };
+    let (over_own_keys, elsewhere) = (steps("k"), steps("l"));
+    assert!(elsewhere + 15 < over_own_keys, "{elsewhere} and {over_own_keys} steps");
 }

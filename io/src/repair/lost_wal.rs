@@ -269,3 +269,43 @@ async fn are_peers_too_old(source: &SameHistory<'_, impl StoreSource>, urls: &[S
 fn describe(error: &BootError) -> String {
     if let BootError::Wal(cause) = error { cause.to_string() } else { error.to_string() }
 }
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use detcd_core::ids::MemberId;
+    use tokio::sync::mpsc;
+
+    use super::*;
+
+    /// The URL of each peer says how it responds.
+    struct Peers;
+
+    impl StoreSource for Peers {
+        async fn fetch(&self, _: &str, _: FetchRequest) -> Result<mpsc::Receiver<Bytes>, FetchError> {
+            unreachable!("only states are requested")
+        }
+
+        async fn state(&self, url: &str, _: Metadata, _: StateRequest) -> Result<PeerState, FetchError> {
+            let voters = [1, 2, 3].map(|id| (id, Vec::new())).into();
+            match url {
+                "etcd" => Err(FetchError::Unsupported),
+                "down" => Err(FetchError::Unavailable("connection refused".to_owned())),
+                _ => Ok(PeerState { id: 2, term: 2, applied: 9, revision: None, voters, member_ids: None }),
+            }
+        }
+
+        fn on_repair_started(&self, _: &BootError) {}
+    }
+
+    /// A member that gives up joins under a new ID. Peers that are merely down are no reason for that.
+    #[tokio::test]
+    async fn peers_are_too_old_only_if_one_says_so_and_none_can_help() {
+        let requester = Metadata { member: MemberId(1), cluster: 1 };
+        let lineage = Lineage::new([MemberId(2), MemberId(3)], Default::default());
+        let source = SameHistory { source: &Peers, requester, lineage, log: None };
+        for (urls, expected) in [(["etcd", "down"], true), (["down", "down"], false), (["etcd", "detcd"], false)] {
+            assert_eq!(are_peers_too_old(&source, &urls.map(str::to_owned)).await, expected, "{urls:?}");
+        }
+    }
+}

@@ -4,10 +4,10 @@ use detcd_core::ids::{Index, MemberId, Term};
 use detcd_core::raft::role::Role;
 use detcd_core::raft::*;
 
-const LEADER: MemberId = MemberId(1);
+pub(super) const LEADER: MemberId = MemberId(1);
 pub(super) const FOLLOWER: MemberId = MemberId(2);
 pub(super) const TERM: Term = Term(2);
-const CAUGHT_UP: Input =
+pub(super) const CAUGHT_UP: Input =
     Input::Received { from: FOLLOWER, message: Message::AppendAccepted { term: TERM, index: Index(2) } };
 const TRANSFER: Input = Input::transfer_leader(FOLLOWER);
 const CANCEL: Input = Input::transfer_leader(LEADER);

@@ -110,3 +110,32 @@ impl<B: Backend> Keyspace for Local<'_, B> {
         (view.count(&Scan { visits_max: usize::MAX, ..scan }).count, key_bytes)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use detcd_core::command::PutRequest;
+    use detcd_io::store::leases::LeaseSettings;
+    use detcd_io::store::memory::MemoryBackend;
+
+    use super::*;
+
+    thread_local! {
+        /// The monitor serves the whole process, and the other tests need unlimited memory.
+        static USAGE: Cell<Usage> = const { Cell::new(Usage::UNLIMITED) };
+    }
+
+    #[tokio::test]
+    async fn new_key_is_refused_near_the_memory_limit() {
+        let settings = LeaseSettings::new(Duration::from_millis(100), 10);
+        let store = Store::load(MemoryBackend::default(), settings).await.expect("an empty store loads");
+        process::install(|_| USAGE.get());
+        let put = Command::Put(PutRequest { key: "new".into(), ..PutRequest::default() });
+        let costs = [69, 70].map(|percent| {
+            USAGE.set(Usage { used: percent * 1_000_000, limit: 100_000_000 });
+            cost(&store, &put)
+        });
+        assert_eq!(costs, [Ok(0), Err(Shortage::Growth)]);
+    }
+}

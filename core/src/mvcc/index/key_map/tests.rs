@@ -216,3 +216,37 @@ fn removing_large_key_releases_capacity() {
     let capacity: usize = map.leaves.values().map(Leaf::capacity).sum();
     assert!(capacity < 4_096, "{capacity} bytes of capacity for a few small keys");
 }
+
+/// Two full leaves of small keys.
+fn two_leaves() -> KeyMap<u64> {
+    let mut map = KeyMap::default();
+    (0..2 * LEN_MAX as u64).for_each(|number| map.insert(&number.to_be_bytes(), number));
+    assert_eq!(map.leaves.len(), 2);
+    map
+}
+
+#[test]
+fn removing_one_small_key_does_not_reallocate_its_leaf() {
+    let mut map = two_leaves();
+    let capacity = |map: &KeyMap<u64>| map.leaves.values().map(Leaf::capacity).sum::<usize>();
+    let before = capacity(&map);
+    map.remove(&5_u64.to_be_bytes());
+    assert_eq!(capacity(&map), before);
+}
+
+#[test]
+fn large_keys_split_a_leaf_before_it_has_many_entries() {
+    let mut map = KeyMap::default();
+    (0..8).for_each(|letter| map.insert(&vec![letter; BYTES_MAX / 2], 0));
+    assert_eq!(map.leaves.len(), 4);
+}
+
+/// A walk that went on to the end of the map would give the same result, but slowly. A misplaced key reveals it.
+#[test]
+fn walk_stops_in_the_leaf_where_its_range_ends() {
+    let mut map = two_leaves();
+    let mut misplaced = Leaf::EMPTY;
+    misplaced.insert(0, b"\0", 0);
+    map.leaves.insert(Box::from(*b"z"), misplaced);
+    assert_eq!(collect_range(&map, (Bound::Unbounded, Bound::Excluded(&5_u64.to_be_bytes()))).len(), 5);
+}
