@@ -21,6 +21,7 @@ from .ledger import Ledger, Verdict
 # A case may use this multiple of its time on the unchanged code, plus a margin.
 TIME_FACTOR = 3
 TIME_MARGIN_SECONDS = 5
+# A test that takes less runs a second time.
 FAST_SECONDS = 2
 # rustc's code for a `const fn` that reads its switch while a constant is computed.
 SWITCH_IN_CONSTANT = "E0080"
@@ -78,7 +79,8 @@ class Judge:
         if not culprits:
             raise failure
         for mutant, error in culprits:
-            if error.code == SWITCH_IN_CONSTANT:
+            # A mutant with a verdict keeps it, and only loses its switch.
+            if error.code == SWITCH_IN_CONSTANT or self.ledger.verdicts(mutant):
                 self.unswitchable.add(mutant)
             else:
                 self.record(mutant, Verdict.UNVIABLE)
@@ -108,7 +110,8 @@ class Judge:
     def bisect(self, check: Check, case: Case, group: list[Mutant], is_suspect: bool = False) -> bool:
         """Returns whether the group fails. A suspect group is split at once, because a failure can take long."""
         group = self.alive(group)
-        if (len(group) < 2 or not is_suspect) and (not group or self.passes(check, case, group)):
+        is_split_at_once = is_suspect and len(group) > 1
+        if not group or (not is_split_at_once and self.passes(check, case, group)):
             return False
         self.measure_baseline(check, case)
         if len(group) == 1:

@@ -157,6 +157,11 @@ class RandomMutantsTest(unittest.TestCase):
         verdicts = self.judge([("3 * 3", "*", "+"), ("7 + 1", "+", "-"), ("3 * 3", "*", "&&")])
         self.assertEqual(verdicts, {"3 + 3": "killed_by_tests log::inside", "7 - 1": "killed_by_tests log::inside", "3 && 3": "unviable"})
 
+    def test_killed_mutant_that_breaks_a_later_build_keeps_its_verdict(self):
+        self.ledger("1").record(mutant("x + x"), Verdict.KILLED_BY_TESTS, "earlier")
+        verdicts = self.judge([("x && x", "&&", "+"), ("0 < x", "<", "<=")])
+        self.assertEqual(verdicts, {"x + x": "killed_by_tests earlier", "0 <= x": "survived"})
+
     def test_check_that_fails_anyway_or_has_no_test_gives_no_verdict(self):
         changes = [("0 < x", "<", "<=")]
         self.assertRaisesRegex(CheckError, "unchanged code does not pass", self.judge, changes, CRATE.replace("< 21", "< 2"))
